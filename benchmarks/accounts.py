@@ -96,9 +96,10 @@ _EMAILS_SQL: Final = f"""
 _EVENTS_SQL: Final = f"""
     WITH entities AS (
         INSERT INTO outbox_event_entities (entity_type, entity_id, last_seq)
-        SELECT 'order', account || '-' || n, 1 FROM {_ROWS_SQL} ORDER BY n RETURNING *)
+        SELECT 'order', account || chr(31) || n, 1 FROM {_ROWS_SQL} ORDER BY n RETURNING *)
     INSERT INTO outbox_events (id, type, entity_type, entity_id, seq, data, account)
-    SELECT uuidv7(), %(type)s, entity_type, entity_id, 1, %(data)s, split_part(entity_id, '-', 1) FROM entities"""
+    SELECT uuidv7(), %(type)s, entity_type, entity_id, 1, %(data)s, split_part(entity_id, chr(31), 1)
+    FROM entities"""
 
 
 @dataclass(frozen=True)

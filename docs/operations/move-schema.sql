@@ -12,7 +12,8 @@ DECLARE
         'outbox_event_deliveries_archive', 'outbox_event_entities', 'outbox_event_error_details',
         'outbox_event_holds', 'outbox_event_remote_ids', 'outbox_event_routes', 'outbox_events', 'outbox_holds',
         'outbox_inbox', 'outbox_journal', 'outbox_journal_guard', 'outbox_minutes', 'outbox_oauth_tokens',
-        'outbox_processes', 'outbox_provider_records', 'outbox_relay_state', 'outbox_sync_notes', 'outbox_turns'
+        'outbox_processes', 'outbox_provider_records', 'outbox_refuse_plain_id', 'outbox_relay_state',
+        'outbox_sync_notes', 'outbox_turns'
     ];
     statement text;
 BEGIN

@@ -22,6 +22,6 @@ DROP TABLE
 DROP TABLE IF EXISTS email_outbox_files;
 DROP FUNCTION IF EXISTS outbox_cancel_emails, outbox_cancel_emails_v2, outbox_cancel_emails_v3, outbox_journal_guard(),
     outbox_emails_without_secrets(uuid[]), outbox_event_error_details(uuid[]), outbox_account_errors,
-    outbox_change_remote_ids, outbox_sync_notes;
+    outbox_change_remote_ids, outbox_refuse_plain_id, outbox_sync_notes;
 DROP SCHEMA IF EXISTS outbox_mail;
 COMMIT;

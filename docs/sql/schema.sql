@@ -397,6 +397,8 @@ CREATE TABLE outbox_holds (
   noted_id BIGINT,
   -- When an untried message may next test a circuit breaker that opened on indirect evidence
   early_probe_at TIMESTAMP WITH TIME ZONE,
+  -- True if a pause lets high-priority messages through
+  allow_high_priority BOOLEAN DEFAULT false NOT NULL,
   PRIMARY KEY (id),
   CONSTRAINT outbox_holds_scope_check CHECK (scope IN ('all', 'template', 'provider', 'tag', 'ordering_key', 'recipient_domain', 'account')),
   CONSTRAINT outbox_holds_value_check CHECK ((scope = 'all') = (value = '')),
@@ -487,6 +489,8 @@ CREATE TABLE outbox_provider_records (
   failed_at TIMESTAMP WITH TIME ZONE,
   -- The failure policy's internal state
   state JSONB DEFAULT '{}'::jsonb NOT NULL,
+  -- Whether the latest failure was at a URL from the settings of an account; NULL if unknown
+  has_own_url BOOLEAN,
   PRIMARY KEY (channel, provider)
 );
 
@@ -796,6 +800,8 @@ CREATE TABLE outbox_event_holds (
   noted_id BIGINT,
   -- When an untried message may next test a circuit breaker that opened on indirect evidence
   early_probe_at TIMESTAMP WITH TIME ZONE,
+  -- True if a pause lets high-priority messages through
+  allow_high_priority BOOLEAN DEFAULT false NOT NULL,
   PRIMARY KEY (id),
   CONSTRAINT outbox_event_holds_scope_check CHECK (scope IN ('all', 'type', 'provider', 'tag', 'ordering_key', 'account')),
   CONSTRAINT outbox_event_holds_value_check CHECK ((scope = 'all') = (value = '')),
@@ -893,6 +899,8 @@ CREATE TABLE outbox_events (
   retried_types TEXT[],
   -- The tenant of the application that the row belongs to; NULL if none
   account TEXT,
+  -- True if the event was not yet routed in a restored backup, and so may have been sent
+  may_be_duplicate BOOLEAN,
   PRIMARY KEY (id),
   CONSTRAINT outbox_events_account_check CHECK (account ~ '^[A-Za-z0-9][A-Za-z0-9._-]{0,99}$'),
   CONSTRAINT outbox_events_required_entities_check CHECK (routed_at IS NOT NULL OR required_entities <@ coalesce(related_entities, '{}')),

@@ -201,13 +201,211 @@ BEGIN
     EXECUTE 'DROP FUNCTION ' || source.oid::regprocedure::text;
 END $replace$"""
 
+FOUND = "These accounts have messages that were written with a plain id instead of Account(id): "
+STEPS = """\
+Each account now has its own entities and keys. The migration converts those of stored email, but not those of events.
+1. Stop the old processes that enqueue or emit with a plain id. The database will refuse their messages.
+2. Let the waiting events of these accounts finish, and resolve their dead letters. Stored events are still \
+delivered, but a new event does not wait for them or replace them, and its requires and after do not find them.
+3. Make your receivers identify a record by account and entity, and accept event numbers that start again at 1.
+4. Run outbox-mail migrate in a terminal and confirm, or run outbox-mail migrate --yes.
+5. If an API function relies on remote_id, list the ids with outbox-mail events ids list, and give each to its \
+account with outbox-mail events ids set --account. Otherwise the function creates each record again.
+6. Deploy. Pass the account when you cancel or read a status, and emit an entity again before an event requires it. \
+Do not repeat an earlier emit(), because its idempotency key no longer prevents a duplicate.
+See docs/how-to/upgrade.md#plain-account-ids"""
+
+# The key of a copy that resend has made. It names the original email, and has no prefix in any release.
+COPY_KEY = "'^resend:[0-9a-f-]{36}:[0-9a-f]{32}$'"
+HAS_OWN_ENTITY = "starts_with(entity_id, account || chr(31))"
+HAS_OWN_EMAIL_NAMES = (
+    f"{HAS_OWN_ENTITY} AND starts_with(ordering_key, account || chr(31)) "
+    f"AND (starts_with(idempotency_key, account || chr(31)) OR idempotency_key ~ {COPY_KEY})"
+)
+# Erasure replaces the whole id of an event's entity.
+HAS_OWN_EVENT_NAMES = f"{HAS_OWN_ENTITY} OR starts_with(entity_id, 'erased')"
+
+# Stores the accounts in a setting, unless the transaction has already searched. outbox-mail migrate runs this before
+# the other revisions, so a table may lack its account column. A table that has the trigger has been converted.
+FIND_PLAIN_IDS = f"""\
+DO $find$
+DECLARE
+    accounts text[] := ARRAY[]::text[];
+    more text[];
+    source record;
+BEGIN
+    IF current_setting('outbox_mail.plain_ids', true) <> '' THEN
+        RETURN;
+    END IF;
+    BEGIN
+        FOR source IN
+            SELECT * FROM (VALUES
+                ('email_messages', 'email_messages', $${HAS_OWN_EMAIL_NAMES}$$),
+                ('email_messages_archive', 'email_messages', $${HAS_OWN_EMAIL_NAMES}$$),
+                ('outbox_events', 'outbox_events', $${HAS_OWN_EVENT_NAMES}$$),
+                ('outbox_event_deliveries_archive', 'outbox_events', $${HAS_OWN_EVENT_NAMES}$$)
+            ) AS s (name, guarded, has_own_names)
+            WHERE EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(s.name) AND attname = 'account')
+                AND NOT EXISTS (
+                    SELECT FROM pg_trigger WHERE tgrelid = to_regclass(s.guarded) AND tgname = 'outbox_refuse_plain_id')
+        LOOP
+            EXECUTE 'SELECT ARRAY(SELECT DISTINCT account FROM ' || source.name
+                || ' WHERE account IS NOT NULL AND NOT (' || source.has_own_names || '))' INTO more;
+            accounts := ARRAY(SELECT unnest(accounts) UNION SELECT unnest(more) ORDER BY 1);
+        END LOOP;
+        -- Rolling back releases the read locks, which would block the connection that builds indexes concurrently.
+        RAISE SQLSTATE 'OM000';
+    EXCEPTION
+        WHEN SQLSTATE 'OM000' THEN PERFORM set_config('outbox_mail.plain_ids', accounts::text, true);
+    END;
+END $find$"""  # noqa: S608
+
+REQUIRE_CONFIRMATION = f"""\
+DO $confirm$
+DECLARE
+    accounts text[] := current_setting('outbox_mail.plain_ids');
+BEGIN
+    IF cardinality(accounts) > 0 AND current_setting('outbox_mail.plain_ids_confirmed', true) IS DISTINCT FROM 'true'
+    THEN
+        RAISE object_not_in_prerequisite_state USING MESSAGE = '{FOUND}' || array_to_string(accounts, ', ') || $$.
+{STEPS}$$;
+    END IF;
+END $confirm$"""
+
+TRIGGER_FUNCTION = """\
+CREATE OR REPLACE FUNCTION outbox_refuse_plain_id() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    IF NEW.idempotency_key ~ '^resend:[0-9a-f-]{36}:[0-9a-f]{32}$' THEN
+        RETURN NULL;
+    END IF;
+    RAISE check_violation USING MESSAGE = 'Entities and keys belong to their account. In Python, upgrade '
+        'outbox-mail or pass Account(id). In SQL, put the account and chr(31) before each entity id, idempotency key '
+        'and ordering key. See docs/how-to/upgrade.md#plain-account-ids';
+END $$"""
+
+# A table may be missing, for the reasons given in revision 0017. Producers queue behind a statement that waits for
+# its lock, and write the two tables in either order, so both are locked in brief attempts, as in revision 0022.
+CREATE_TRIGGERS = """\
+DO $$
+DECLARE
+    original_timeout text := current_setting('lock_timeout');
+    tables text := nullif(concat_ws(', ', to_regclass('email_messages'), to_regclass('outbox_events')), '');
+BEGIN
+    IF tables IS NULL THEN
+        RETURN;
+    END IF;
+    EXECUTE 'LOCK TABLE ' || tables || ' IN SHARE UPDATE EXCLUSIVE MODE';
+    PERFORM set_config('lock_timeout', '50ms', true);
+    FOR attempt IN 1..20 LOOP
+        BEGIN
+            EXECUTE 'LOCK TABLE ' || tables || ' IN EXCLUSIVE MODE';
+            EXIT;
+        EXCEPTION
+            WHEN lock_not_available THEN PERFORM pg_sleep(0.1);
+        END;
+    END LOOP;
+    PERFORM set_config('lock_timeout', original_timeout, true);
+    EXECUTE 'LOCK TABLE ' || tables || ' IN EXCLUSIVE MODE';
+
+    IF to_regclass('email_messages') IS NOT NULL THEN
+        CREATE OR REPLACE TRIGGER outbox_refuse_plain_id AFTER INSERT ON email_messages FOR EACH ROW
+        WHEN (NEW.account IS NOT NULL AND NOT (starts_with(NEW.entity_id, NEW.account || chr(31))
+            AND starts_with(NEW.idempotency_key, NEW.account || chr(31))
+            AND starts_with(NEW.ordering_key, NEW.account || chr(31))))
+        EXECUTE FUNCTION outbox_refuse_plain_id();
+    END IF;
+    IF to_regclass('outbox_events') IS NOT NULL THEN
+        CREATE OR REPLACE TRIGGER outbox_refuse_plain_id AFTER INSERT ON outbox_events FOR EACH ROW
+        WHEN (NEW.account IS NOT NULL AND NOT (starts_with(NEW.entity_id, NEW.account || chr(31))
+            AND starts_with(NEW.idempotency_key, NEW.account || chr(31))))
+        EXECUTE FUNCTION outbox_refuse_plain_id();
+    END IF;
+END $$"""
+
+
+def build_own_name_sql(column: str, condition: str = "true") -> str:
+    """Return the SQL for the converted name in a column of ``m``. A name that would be too long stays as it is."""
+    own_name = f"m.account || chr(31) || m.{column}"
+    return f"""CASE WHEN strpos(m.{column}, chr(31)) = 0 AND char_length({own_name}) <= 255 AND {condition}
+                THEN {own_name} ELSE m.{column} END"""
+
+
+IS_NO_COPY = f"m.idempotency_key !~ {COPY_KEY}"
+IS_FREE = "NOT EXISTS (SELECT FROM email_messages WHERE idempotency_key = m.account || chr(31) || m.idempotency_key)"
+
+# Events, their counters and remote ids stay as they are. A remote id names no account, so it has no certain owner.
+CONVERT_EMAILS = f"""\
+DO $convert$
+DECLARE
+    paused bigint[];
+BEGIN
+    IF cardinality(current_setting('outbox_mail.plain_ids')::text[]) = 0 THEN
+        RETURN;
+    END IF;
+
+    IF to_regclass('email_messages') IS NOT NULL AND to_regclass('outbox_holds') IS NOT NULL THEN
+        -- Each account that uses a paused ordering key gets that pause, unless it has one of its own.
+        WITH renamed AS (
+            SELECT DISTINCT h.id, {build_own_name_sql("ordering_key")} AS own_key
+            FROM outbox_holds h JOIN email_messages m ON m.ordering_key = h.value
+            WHERE h.scope = 'ordering_key' AND m.account IS NOT NULL
+                AND (h.until IS NULL OR h.until > now() OR h.repeats IS NOT NULL)),
+        copied AS (
+            INSERT INTO outbox_holds AS own (scope, value, kind, reason, held_by, created_at, starts_at, until, repeats)
+            SELECT scope, own_key, kind, reason, held_by, created_at, starts_at, until, repeats
+            FROM outbox_holds JOIN renamed USING (id) WHERE own_key <> value
+            ON CONFLICT (scope, value, kind) DO UPDATE
+            SET reason = excluded.reason, held_by = excluded.held_by, created_at = excluded.created_at,
+                starts_at = excluded.starts_at, until = excluded.until, repeats = excluded.repeats,
+                freed_at = NULL, noted_id = NULL
+            WHERE own.until <= now() AND own.repeats IS NULL)
+        SELECT ARRAY(SELECT id FROM renamed) INTO paused;
+    END IF;
+
+    IF to_regclass('email_messages') IS NOT NULL THEN
+        UPDATE email_messages m
+        SET entity_id = {build_own_name_sql("entity_id")},
+            ordering_key = {build_own_name_sql("ordering_key")},
+            idempotency_key = {build_own_name_sql("idempotency_key", f"{IS_NO_COPY} AND {IS_FREE}")}
+        WHERE account IS NOT NULL AND NOT ({HAS_OWN_EMAIL_NAMES});
+        -- The relay parks these again if they still have to wait under their new keys.
+        UPDATE email_messages SET hold_id = NULL
+        WHERE ordering_key IS NOT NULL AND (hold_id = 0 OR hold_id = ANY (paused));
+    END IF;
+
+    IF cardinality(paused) > 0 THEN
+        DELETE FROM outbox_holds h
+        WHERE h.id = ANY (paused) AND NOT EXISTS (SELECT FROM email_messages m WHERE m.ordering_key = h.value);
+    END IF;
+
+    IF to_regclass('email_messages_archive') IS NOT NULL THEN
+        UPDATE email_messages_archive m
+        SET entity_id = {build_own_name_sql("entity_id")},
+            ordering_key = {build_own_name_sql("ordering_key")},
+            idempotency_key = {build_own_name_sql("idempotency_key", IS_NO_COPY)}
+        WHERE account IS NOT NULL AND NOT ({HAS_OWN_EMAIL_NAMES});
+    END IF;
+END $convert$"""  # noqa: S608
+
+# The transaction may go on to migrate another outbox.
+FORGET_PLAIN_IDS = (
+    "SELECT set_config('outbox_mail.plain_ids', '', true), set_config('outbox_mail.plain_ids_confirmed', '', true)"
+)
+
 
 def upgrade() -> None:
     """Apply the migration. The processes and roles of revision 0023 keep running, unless they use plain ids."""
+    op.execute(FIND_PLAIN_IDS)
+    op.execute(REQUIRE_CONFIRMATION)
     op.execute(REPLACE_FUNCTION.format(source=OLD_SIGNATURE, target=SIGNATURE, function=FUNCTION))
+    op.execute(TRIGGER_FUNCTION)
+    op.execute(CREATE_TRIGGERS)
+    op.execute(CONVERT_EMAILS)
+    op.execute(FORGET_PLAIN_IDS)
 
 
 def downgrade() -> None:
-    """Revert the migration."""
+    """Revert the migration. The converted names stay as they are."""
+    op.execute("DROP FUNCTION IF EXISTS outbox_refuse_plain_id CASCADE")
     function = run_path(str(Path(__file__).with_name("0024_keep_sent_keys_by_default.py")))["V3_FUNCTION"]
     op.execute(REPLACE_FUNCTION.format(source=SIGNATURE, target=OLD_SIGNATURE, function=function))

@@ -17,13 +17,15 @@ from django.db.migrations.exceptions import IrreversibleError
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.mail.cancel_function import FUNCTION_NAME
+from outbox_mail.operations.schema.migrations_folder import find_migrations_folder
 from outbox_mail.operations.schema.missing_tables import (
     build_recreate_statements,
     describe_recreated_tables,
     list_missing_tables,
 )
 from outbox_mail.operations.schema.name_clashes import report_name_clashes
-from outbox_mail.operations.schema.revisions import LOCK_TIMEOUT_SECONDS, find_migrations_folder
+from outbox_mail.operations.schema.plain_ids import CONVERSION_VERSION, check_plain_ids
+from outbox_mail.operations.schema.revisions import LOCK_TIMEOUT_SECONDS
 from outbox_mail.operations.schema.search_path import SET_FUNCTION_PATHS_SQL, enter_outbox_schema
 from outbox_mail.operations.schema.version import (
     LATEST_VERSION,
@@ -140,6 +142,8 @@ def describe_unexpected_schema(alias: str) -> str | None:
 def _upgrade(cursor: Any, version: str, *, since: str) -> None:
     """Run the revisions after ``since``, which is empty for a new database, in the current schema."""
     run_query = partial(_fetch_column, cursor)
+    if since < CONVERSION_VERSION <= version:
+        check_plain_ids(cursor.execute, run_query)
     with report_name_clashes(run_query, ProgrammingError, since=since, version=version):
         cursor.execute(_build_upgrade_sql(f"{since or 'base'}:{version}"))
         cursor.execute(SET_FUNCTION_PATHS_SQL)

@@ -37,6 +37,7 @@ from outbox_mail.outbox.columns import (
     define_lane_index,
     define_outbox_table,
 )
+from outbox_mail.outbox.own_names_trigger import define_own_names_trigger
 from outbox_mail.outbox.status import Status
 
 metadata: Final = MetaData()
@@ -134,6 +135,7 @@ outbox_events: Final = Table(
 )
 """The table of emitted events. The relay creates a delivery for each destination that subscribes to an event."""
 define_account_index(outbox_events)
+define_own_names_trigger(outbox_events, "entity_id", "idempotency_key")
 
 outbox_event_entities: Final = Table(
     "outbox_event_entities",

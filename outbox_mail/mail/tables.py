@@ -41,6 +41,7 @@ from outbox_mail.outbox.columns import (
     define_lane_index,
     define_outbox_table,
 )
+from outbox_mail.outbox.own_names_trigger import define_own_names_trigger
 from outbox_mail.outbox.shared_tables import (
     define_audit_log_table,
     define_minute_stats_table,
@@ -152,6 +153,7 @@ email_messages: Final = define_outbox_table(
     comment="The email outbox, with one row for each email",
 )
 define_account_index(email_messages)
+define_own_names_trigger(email_messages, "entity_id", "idempotency_key", "ordering_key")
 
 
 def _qualify_function_name(name: str, table: Table, connection: Connection) -> str:

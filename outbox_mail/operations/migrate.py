@@ -22,6 +22,7 @@ from outbox_mail.operations.schema.migration_connection import (
     open_transaction,
     set_lock_timeout,
 )
+from outbox_mail.operations.schema.migrations_folder import find_migrations_folder
 from outbox_mail.operations.schema.missing_tables import (
     build_recreate_statements,
     describe_recreated_tables,
@@ -31,10 +32,10 @@ from outbox_mail.operations.schema.name_clashes import (
     find_name_clashes,
     format_name_clash_notice,
 )
+from outbox_mail.operations.schema.plain_ids import CONVERSION_VERSION, check_plain_ids
 from outbox_mail.operations.schema.revisions import (
     LOCK_TIMEOUT_SECONDS,
     Revision,
-    find_migrations_folder,
     list_revisions_after,
     make_sqlalchemy_query_runner,
 )
@@ -93,8 +94,8 @@ def migrate(
     Tables that have been dropped are recreated, empty. The schema of a newer release is left as it is. Both cases are
     logged as warnings.
 
-    Raises ``MigrationError`` if the migrations cannot be applied, and ``psycopg.OperationalError`` if the database
-    is unreachable.
+    Raises ``MigrationError`` if the migrations cannot be applied, or if they would convert plain account ids, which
+    an operator must confirm. Raises ``psycopg.OperationalError`` if the database is unreachable.
     """
     before = upgrade_schema(
         database_url,
@@ -117,8 +118,12 @@ def upgrade_schema(
     lock_timeout_seconds: float = LOCK_TIMEOUT_SECONDS,
     wait_seconds: float = WAIT_SECONDS,
     on_wait: WaitCallback = ignore_wait_message,
+    convert_plain_ids: bool = False,
 ) -> SchemaState:
-    """Do the work of ``migrate()``, and return the state that the database was in, for the caller to report."""
+    """Do the work of ``migrate()``, and return the state that the database was in, for the caller to report.
+
+    Raises ``PlainIdsError`` if stored messages have plain account ids, unless ``convert_plain_ids`` is true.
+    """
     with open_transaction(database_url, on_wait) as connection:
         set_lock_timeout(connection, wait_seconds)
         _acquire_migration_lock(connection, wait_seconds, on_wait)
@@ -129,6 +134,8 @@ def upgrade_schema(
         pending = list_revisions_after(applied)
         set_lock_timeout(connection, lock_timeout_seconds)
         with _translate_errors(lock_timeout_seconds):
+            if _includes_conversion(pending):
+                check_plain_ids(connection.exec_driver_sql, run_query, is_confirmed=convert_plain_ids)
             if pending:
                 indexes = list_indexes_to_prebuild(run_query, pending)
                 if indexes:
@@ -152,6 +159,18 @@ def upgrade_schema(
             for statement in build_recreate_statements(run_query, missing_tables, applied):
                 connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
         return SchemaState(applied, pending, missing_tables)
+
+
+def _includes_conversion(pending: list[Revision]) -> bool:
+    return any(revision.id == CONVERSION_VERSION for revision in pending)
+
+
+def check_conversion(database_url: str, pending: list[Revision], *, schema: str = "") -> None:
+    """Raise ``PlainIdsError`` if the pending migrations would convert plain account ids. Nothing is changed."""
+    if _includes_conversion(pending):
+        with open_transaction(database_url) as connection:
+            enter_outbox_schema(connection.exec_driver_sql, schema, create=False)
+            check_plain_ids(connection.exec_driver_sql, make_sqlalchemy_query_runner(connection))
 
 
 def _refuse_name_clashes(run_query: QueryRunner) -> None:

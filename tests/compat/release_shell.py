@@ -33,23 +33,39 @@ def run_command(*arguments: str) -> dict[str, Any]:
     return {"code": code, "output": output.buffer.getvalue().decode()}
 
 
+def wrap_account(options: dict[str, Any]) -> dict[str, Any]:
+    """Turn ``{"id": …}`` into an ``Account``. A string stays a plain id."""
+    if isinstance(options.get("account"), dict):
+        return options | {"account": outbox_mail.Account(options["account"]["id"])}
+    return options
+
+
+def read_refusal(name: str, *arguments: Any, **options: Any) -> str | None:
+    """Return the database's error for a call of one of these functions."""
+    try:
+        globals()[name](*arguments, **options)
+    except psycopg.Error as error:
+        return str(error)
+    return None
+
+
 def enqueue(*, send_at: str | None = None, attachment: dict[str, str] | None = None, **message: Any) -> Any:
     if send_at:
         message["send_at"] = datetime.fromisoformat(send_at)
     if attachment is not None:
         message["attachments"] = [outbox_mail.Attachment.from_bytes(b"Mug,2", filename="a.csv", **attachment)]
     with psycopg.connect(os.environ["OUTBOX_MAIL_DATABASE_URL"]) as connection:
-        return outbox_mail.enqueue(connection, **message)
+        return outbox_mail.enqueue(connection, **wrap_account(message))
 
 
 def cancel(role: str, **selector: Any) -> Any:
     with psycopg.connect(os.environ["OUTBOX_MAIL_DATABASE_URL"], options=f"-crole={role}") as connection:
-        return outbox_mail.cancel(connection, **selector).cancelled
+        return outbox_mail.cancel(connection, **wrap_account(selector)).cancelled
 
 
 def emit(type_: str, id_: str, entity_type: str = "order", **options: Any) -> Any:
     with psycopg.connect(os.environ["OUTBOX_MAIL_DATABASE_URL"]) as connection:
-        return outbox_mail.emit(connection, type_, {"note": "Ayşe"}, entity=(entity_type, id_), **options)
+        return outbox_mail.emit(connection, type_, {"note": "Ayşe"}, entity=(entity_type, id_), **wrap_account(options))
 
 
 def report_feedback(report: str) -> dict[str, Any]:

@@ -68,6 +68,8 @@ Status: 5.1.1
 """
 PRIVILEGES = """SELECT grantee, table_name, column_name, privilege_type FROM information_schema.column_privileges
     WHERE grantee LIKE 'outbox\\_%' ORDER BY 1, 2, 3, 4"""
+PREFIX = "acme\x1f"
+"""What the migration puts before the key and the entity of an email that has a plain id."""
 WAITING_FOR_PROVIDER = [f"parked{number}" for number in range(6)]
 # The keys of ``show --json`` that do not depend on the time or on wording.
 STORED_KEYS = {"id", "status", "to", "cc", "template", "tags", "created_at", "sent_at", "failed_at", "error_code"}
@@ -208,7 +210,7 @@ def fill_archive(old: OldOutbox) -> None:
 def fill_events(old: OldOutbox) -> None:
     """Leave events that are sent, failed, skipped, blocked by a failure, paused and being sent."""
     others = len(old.destinations) - 1
-    old.emit("sent", **old.account)
+    old.emit("sent")
     old.emit("failed", "order.refused", **old.account)
     old.emit("blocked", order="failed", **old.account)
     old.emit("skipped", "order.refused")
@@ -264,7 +266,7 @@ def assert_accounts_open(old: OldOutbox, shell: Shell) -> None:
     assert list_emails("bolt") == {"suspended"}
     assert shell.read_json(f"show {old.emails['archived']}")["account"] == "acme"
     events = {name for name, id_ in old.events.items() if '"acme"' in shell.run(f"events show {id_} --json")}
-    assert events == {"archived", "sent", "failed", "blocked"}
+    assert events == {"archived", "failed", "blocked"}
     assert "unpaid" in shell.run("status")
 
 
@@ -320,8 +322,8 @@ def assert_emails_finish(old: OldOutbox, shell: Shell, new: Deployment) -> None:
 
 
 def assert_events_finish(old: OldOutbox, shell: Shell, new: Deployment) -> None:
-    assert shell.call("emit", "order.paid", "sent", idempotency_key="sent", **old.account) == old.events["sent"]
-    events = old.events | {"next": shell.call("emit", "order.paid", "sent", **old.account)}
+    assert shell.call("emit", "order.paid", "sent", idempotency_key="sent") == old.events["sent"]
+    events = old.events | {"next": shell.call("emit", "order.paid", "sent")}
     count = 7 * len(old.destinations)
     new.wait_until(lambda: count_deliveries(new) == {"SENT": count - 6, "FAILED": 2, "PENDING": 4}, 30)
     shell.run("events resume destination bus")
@@ -366,10 +368,13 @@ def test_data_survives_the_upgrade(old: OldOutbox, new: Deployment, deployment: 
     before = read_tables(new, columns)
 
     with open_shell(new.root, new.environment) as shell:
-        shell.run("migrate")
+        shell.run("migrate --yes" if old.has_accounts else "migrate")
         execute(new, shell.run("migrate --roles"))
 
-        assert read_tables(new, columns) == before
+        after = read_tables(new, columns)
+        assert sum(row.count(PREFIX) for (row,) in after["email_messages"]) == 2 * old.has_accounts
+        after["email_messages"] = [(row.replace(PREFIX, ""),) for (row,) in after["email_messages"]]
+        assert after == before
         assert new.query(PRIVILEGES) == deployment.query(PRIVILEGES)
         with psycopg.connect(new.database_url) as connection:
             assert check_constraints_and_indexes(connection).level is Severity.OK

@@ -1,6 +1,7 @@
 """The ``migrate`` command."""
 
 import sys
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -10,7 +11,9 @@ from outbox_mail.cli.environment import connect_database, read_database_url, rea
 from outbox_mail.cli.output import escape_control_characters, print_json
 from outbox_mail.config.database_schema import SCHEMA_VARIABLE
 from outbox_mail.errors import UsageError
+lazy from outbox_mail.cli.commands.actions import confirm
 lazy from outbox_mail.operations import migrate as migrations
+lazy from outbox_mail.operations.schema.plain_ids import PlainIdsError
 lazy from outbox_mail.operations.schema.public_access import find_public_access
 lazy from outbox_mail.operations.schema.revisions import (
     Revision,
@@ -43,6 +46,7 @@ def migrate(
         bool,
         typer.Option("--check", help="List pending migrations and missing tables, and exit with 1 if there are any."),
     ] = False,
+    yes: options.Yes = False,
     json: options.Json = False,
 ) -> None:
     """Create or upgrade the database tables.
@@ -51,13 +55,18 @@ def migrate(
     an index waits up to 2 minutes for older transactions, such as pg_dump. A new outbox is created in the schema
     outbox_mail, or in the one that OUTBOX_MAIL_SCHEMA names. Tables that have been dropped are recreated, empty. If a
     newer release has migrated the database, the command prints a notice and changes nothing.
+
+    If stored messages have plain account ids, the command lists the accounts and the upgrade steps, and asks before it
+    converts them. Without a terminal, it then changes nothing unless you pass --yes.
     """
     schema = read_setting(SCHEMA_VARIABLE) or ""
     if prefix is not None and not roles:
         raise UsageError("--prefix", "requires --roles", "Add --roles or remove --prefix")
-    if (sql or roles) and sum([sql, roles, check, json]) > 1:
+    if (sql or roles) and sum([sql, roles, check, yes, json]) > 1:
         option = "--sql" if sql else "--roles"
         raise UsageError(option, "cannot be combined with other options", "Remove the other options")
+    if check and yes:
+        raise UsageError("--yes", "cannot be combined with --check", "Remove one of the two options")
     if sql:
         sys.stdout.write(migrations.build_migration_sql(schema))
     elif roles:
@@ -65,7 +74,7 @@ def migrate(
     elif check:
         _check_migrations(schema, json=json)
     else:
-        _apply_migrations(schema, json=json)
+        _apply_migrations(schema, yes=yes, json=json)
 
 
 def _check_migrations(schema: str, *, json: bool) -> None:
@@ -87,12 +96,22 @@ def _check_migrations(schema: str, *, json: bool) -> None:
                 run_query = migrations.make_query_runner(connection)
                 advice = format_upgrade_advice(run_query, state.pending)
                 typer.echo(escape_control_characters(f"→ {advice}"))
+    try:
+        migrations.check_conversion(read_database_url(), state.pending, schema=schema)
+    except PlainIdsError as error:
+        _print_steps(error)
     raise typer.Exit(1 if state.pending or state.missing_tables else 0)
 
 
-def _apply_migrations(schema: str, *, json: bool) -> None:
-
-    before = migrations.upgrade_schema(read_database_url(), schema=schema, on_wait=_print_notice)
+def _apply_migrations(schema: str, *, yes: bool, json: bool) -> None:
+    upgrade = partial(migrations.upgrade_schema, read_database_url(), schema=schema, on_wait=_print_notice)
+    try:
+        before = upgrade()
+    except PlainIdsError as error:
+        _print_steps(error)
+        if not yes:
+            confirm("convert the stored email of these accounts?")
+        before = upgrade(convert_plain_ids=True)
     applied = before.pending
     if json:
         print_json({"applied": applied})
@@ -118,6 +137,11 @@ def _apply_migrations(schema: str, *, json: bool) -> None:
         access = find_public_access(connection)
         if access:
             typer.echo(escape_control_characters(f"→ {access.description}. As their owner, run: {access.revoke_sql}"))
+
+
+def _print_steps(error: PlainIdsError) -> None:
+    for line in error.lines:
+        _print_notice(line)
 
 
 def _print_notice(notice: str) -> None:

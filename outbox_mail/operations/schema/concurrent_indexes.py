@@ -16,8 +16,9 @@ from outbox_mail.operations.schema.migration_connection import (
     open_monitoring_connection,
     report_blocking_processes,
 )
+from outbox_mail.operations.schema.migrations_folder import find_migrations_folder
 from outbox_mail.operations.schema.missing_tables import list_missing_tables
-from outbox_mail.operations.schema.revisions import LOCK_TIMEOUT_SECONDS, Revision, find_migrations_folder
+from outbox_mail.operations.schema.revisions import LOCK_TIMEOUT_SECONDS, Revision
 from outbox_mail.outbox.db.schema_location import QueryRunner
 
 _LANE_INDEX: Final = (

@@ -1,9 +1,8 @@
-"""Locate the migrations, list the pending ones, and run them from an application's own Alembic revision."""
+"""List the pending migrations, and run them from an application's own Alembic revision."""
 
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Final
 
 from alembic import op
@@ -14,15 +13,16 @@ from alembic.util import CommandError
 from sqlalchemy import Connection
 from sqlalchemy.exc import ProgrammingError
 
-import outbox_mail
 from outbox_mail.config.database_schema import DEFAULT_SCHEMA, read_schema
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import MigrationError
+from outbox_mail.operations.schema.migrations_folder import find_migrations_folder
 from outbox_mail.operations.schema.missing_tables import (
     build_recreate_statements,
     list_missing_tables,
 )
 from outbox_mail.operations.schema.name_clashes import report_name_clashes
+from outbox_mail.operations.schema.plain_ids import CONVERSION_VERSION, check_plain_ids, get_search_sql
 from outbox_mail.operations.schema.search_path import (
     CREATE_SCHEMA_SQL,
     SET_FUNCTION_PATHS_SQL,
@@ -45,18 +45,6 @@ class Revision:
 
     id: str
     title: str
-
-
-def find_migrations_folder() -> Path:
-    """Return the migrations folder, which is inside the installed package or next to it in a checkout."""
-    package = Path(outbox_mail.__file__).parent
-    for folder in (package / "migrations", package.parent / "migrations"):
-        if (folder / "env.py").is_file():
-            return folder
-    raise MigrationError(
-        f"migrations: the migration scripts were not found in {package}. "
-        "The installation is incomplete; reinstall outbox-mail"
-    )
 
 
 def list_revisions_after(applied: Sequence[str]) -> list[Revision]:
@@ -122,6 +110,8 @@ def upgrade_from_application_migration(version: str, *, since: str | None, schem
     if context.as_sql:
         op.execute(build_enter_schema_sql(schema or read_schema()))
         op.execute(CREATE_SCHEMA_SQL)
+        if since and since < CONVERSION_VERSION <= version:
+            op.execute(get_search_sql())
         _run_scripts([since] if since else [], version)
     else:
         _upgrade_online(op.get_bind(), version, schema)
@@ -138,6 +128,8 @@ def _upgrade_online(connection: Connection, version: str, schema: str) -> None:
     if newer_revision:
         _log.warning("schema_newer", extra={"revision": newer_revision})
     else:
+        if max(applied, default="") < CONVERSION_VERSION <= version:
+            check_plain_ids(connection.exec_driver_sql, run_query)
         with report_name_clashes(run_query, ProgrammingError, since=max(applied, default=""), version=version):
             _run_scripts(applied, version)
     _recreate_dropped_tables(connection)

@@ -76,6 +76,7 @@ OBJECT_NAMES: Final = frozenset(
         "outbox_emails_without_secrets",
         "outbox_event_error_details",
         "outbox_journal_guard",
+        "outbox_refuse_plain_id",
         "outbox_sync_notes",
     }
 )

@@ -69,8 +69,8 @@ def insert_rows(connection: Connection, channel: str) -> tuple[str, str]:
         provider="ses",
         tags=["vip"],
         ordering_key="cart-7",
-        account="acme",
     )
+    connection.execute("UPDATE email_messages SET account = 'acme' WHERE id = %s", [match])
     connection.execute(
         """INSERT INTO email_search (message_id, created_at, words)
             VALUES (%s, now(), array_to_tsvector(%s::text[]))""",

@@ -207,6 +207,17 @@ class MissingTableTests(TestCase):
         assert "--roles" in migrate(verbosity=0)
         assert cancel(connection, id=id_).cancelled == [id_]
 
+    def test_migrate_stops_at_plain_account_ids(self) -> None:
+        migrate("outbox_mail", "0028")
+        execute("DROP FUNCTION outbox_refuse_plain_id CASCADE; UPDATE outbox_alembic_version SET version_num = '0026'")
+        enqueue(connection, to="ayse@example.com", template="ORDER", idempotency_key="k")
+        execute("UPDATE email_messages SET account = 'acme'")
+
+        with self.assertRaisesMessage(MigrationError, "outbox-mail migrate --yes"):
+            migrate()
+
+        assert execute("SELECT idempotency_key FROM email_messages") == [("k",)]
+
     def test_migrate_keeps_an_existing_cancel_function(self) -> None:
         execute("ALTER FUNCTION outbox_cancel_emails SECURITY DEFINER")
         migrate("outbox_mail", "0016")
