@@ -164,7 +164,8 @@ def _add_events(connection: psycopg.Connection[Any], channel: _Channel) -> None:
                 SELECT gen_random_uuid(), CASE WHEN {channel.is_held} THEN 'order.paid' ELSE 'order.placed' END,
                     'order', concat(({channel.account})::text || chr(31), n), 1, '{{}}', at, at, {channel.account}
                 FROM (SELECT n, {channel.at} AS at FROM generate_series(1, {channel.rows}) n) numbered
-                RETURNING id, type, entity_type, entity_id, split_part(entity_id, chr(31), -1)::int AS n, created_at AS at)
+                RETURNING id, type, entity_type, entity_id, created_at AS at,
+                    split_part(entity_id, chr(31), -1)::int AS n)
             INSERT INTO {EVENTS.table} ({", ".join(columns)})
             SELECT {", ".join(columns.values())} FROM events e""".encode()
     )

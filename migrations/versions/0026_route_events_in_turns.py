@@ -90,11 +90,44 @@ BEGIN
     END LOOP;
 END $$"""
 
+# Running processes use these tables in any order, so locking them one by one would deadlock. Each brief attempt gets
+# all the locks or none. As in revision 0022, the first lock makes autovacuum yield, and the last one waits as usual.
+LOCK_TABLES = """\
+DO $$
+DECLARE
+    original_timeout text := current_setting('lock_timeout');
+    command text := 'LOCK TABLE ' || (
+        SELECT string_agg(to_regclass(name)::text, ', ') FROM unnest(ARRAY{tables}) name);
+BEGIN
+    IF command IS NULL THEN
+        RETURN;
+    END IF;
+    EXECUTE command || ' IN SHARE UPDATE EXCLUSIVE MODE';
+    PERFORM set_config('lock_timeout', '50ms', true);
+    FOR attempt IN 1..20 LOOP
+        BEGIN
+            EXECUTE command;
+            EXIT;
+        EXCEPTION
+            WHEN lock_not_available THEN PERFORM pg_sleep(0.1);
+        END;
+    END LOOP;
+    PERFORM set_config('lock_timeout', original_timeout, true);
+    EXECUTE command;
+END $$"""
+
+
+def lock_tables(*tables: str) -> None:
+    """Lock those of the tables that exist, until the transaction ends."""
+    op.execute(LOCK_TABLES.format(tables=list(tables)))
+
 
 def upgrade() -> None:
     """Apply the migration. No table is rewritten, and the processes and roles of revision 0023 keep running."""
     add_index = run_path(str(Path(__file__).with_name("0021_index_lanes_and_waits.py")))["ADD_INDEX"]
     op.execute(add_index.format(table="outbox_events", name="outbox_events_turns", definition=INDEX))
+    # Revision 0027 locks email_messages, usually in the same transaction.
+    lock_tables("email_messages", *(flag["table"] for flag in FLAGS))
     for flag in FLAGS:
         op.execute(ADD_FLAG.format(**flag))
     op.execute(GRANT_COLUMNS)

@@ -283,30 +283,10 @@ BEGIN
         'and ordering key. See docs/how-to/upgrade.md#plain-account-ids';
 END $$"""
 
-# A table may be missing, for the reasons given in revision 0017. Producers queue behind a statement that waits for
-# its lock, and write the two tables in either order, so both are locked in brief attempts, as in revision 0022.
+# A table may be missing, for the reasons given in revision 0017.
 CREATE_TRIGGERS = """\
 DO $$
-DECLARE
-    original_timeout text := current_setting('lock_timeout');
-    tables text := nullif(concat_ws(', ', to_regclass('email_messages'), to_regclass('outbox_events')), '');
 BEGIN
-    IF tables IS NULL THEN
-        RETURN;
-    END IF;
-    EXECUTE 'LOCK TABLE ' || tables || ' IN SHARE UPDATE EXCLUSIVE MODE';
-    PERFORM set_config('lock_timeout', '50ms', true);
-    FOR attempt IN 1..20 LOOP
-        BEGIN
-            EXECUTE 'LOCK TABLE ' || tables || ' IN EXCLUSIVE MODE';
-            EXIT;
-        EXCEPTION
-            WHEN lock_not_available THEN PERFORM pg_sleep(0.1);
-        END;
-    END LOOP;
-    PERFORM set_config('lock_timeout', original_timeout, true);
-    EXECUTE 'LOCK TABLE ' || tables || ' IN EXCLUSIVE MODE';
-
     IF to_regclass('email_messages') IS NOT NULL THEN
         CREATE OR REPLACE TRIGGER outbox_refuse_plain_id AFTER INSERT ON email_messages FOR EACH ROW
         WHEN (NEW.account IS NOT NULL AND NOT (starts_with(NEW.entity_id, NEW.account || chr(31))
@@ -393,12 +373,18 @@ FORGET_PLAIN_IDS = (
 )
 
 
+def load_revision(name: str) -> dict:
+    """Return the names that an earlier revision defines."""
+    return run_path(str(Path(__file__).with_name(f"{name}.py")))
+
+
 def upgrade() -> None:
     """Apply the migration. The processes and roles of revision 0023 keep running, unless they use plain ids."""
     op.execute(FIND_PLAIN_IDS)
     op.execute(REQUIRE_CONFIRMATION)
     op.execute(REPLACE_FUNCTION.format(source=OLD_SIGNATURE, target=SIGNATURE, function=FUNCTION))
     op.execute(TRIGGER_FUNCTION)
+    load_revision("0026_route_events_in_turns")["lock_tables"]("email_messages", "outbox_events")
     op.execute(CREATE_TRIGGERS)
     op.execute(CONVERT_EMAILS)
     op.execute(FORGET_PLAIN_IDS)
@@ -407,5 +393,5 @@ def upgrade() -> None:
 def downgrade() -> None:
     """Revert the migration. The converted names stay as they are."""
     op.execute("DROP FUNCTION IF EXISTS outbox_refuse_plain_id CASCADE")
-    function = run_path(str(Path(__file__).with_name("0024_keep_sent_keys_by_default.py")))["V3_FUNCTION"]
+    function = load_revision("0024_keep_sent_keys_by_default")["V3_FUNCTION"]
     op.execute(REPLACE_FUNCTION.format(source=SIGNATURE, target=OLD_SIGNATURE, function=function))

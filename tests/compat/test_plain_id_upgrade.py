@@ -21,10 +21,9 @@ STEP = "docs/how-to/upgrade.md#plain-account-ids"
 LONG = "x" * 255
 LATER = "2099-01-01T00:00+00:00"
 RECEIVER = """
-import os
 from outbox_mail.events import consumer
 
-@consumer("erp", database=os.environ["RECEIVER_URL"])
+@consumer("erp", database="RECEIVER_URL")
 def receive(event, connection):
     connection.execute("INSERT INTO received VALUES (%s, %s)", [event.id, event.account])
 """

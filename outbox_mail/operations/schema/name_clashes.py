@@ -14,7 +14,11 @@ from outbox_mail.operations.schema.version import LATER_TABLES
 from outbox_mail.outbox.db.schema_location import OUTBOX_SCHEMAS_SQL, QueryRunner
 
 _TABLES: Final = {**mail.tables, **events.tables, **inbox_metadata.tables}
-_ADDED_COLUMNS: Final = {"outbox_holds": {"kind"}, "outbox_event_remote_ids": {"assigned_at", "stale", "revision"}}
+_ADDED_COLUMNS: Final = {
+    "outbox_holds": {"kind", "allow_high_priority"},
+    "outbox_event_holds": {"allow_high_priority"},
+    "outbox_event_remote_ids": {"assigned_at", "stale", "revision"},
+}
 """The NOT NULL columns that a migration adds to an existing table."""
 
 

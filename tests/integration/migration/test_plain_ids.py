@@ -1,6 +1,7 @@
 """Revision 0027 converts the names of plain account ids once an operator has confirmed it, and refuses new ones."""
 
 import io
+from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import pytest
@@ -12,6 +13,7 @@ from outbox_mail import enqueue
 from outbox_mail.alembic import upgrade
 from outbox_mail.operations.migrate import migrate, upgrade_schema
 from outbox_mail.operations.schema.plain_ids import PlainIdsError
+from outbox_mail.operations.schema.version import LATEST_VERSION
 from tests.support.commands import InProcessRunner
 from tests.support.downgrades import downgrade
 from tests.support.emails import insert_email
@@ -122,3 +124,18 @@ def test_recreated_tables_get_the_same_triggers(connection, database_url):
 
     assert len(migrated) == 2
     assert connection.execute(READ_TRIGGERS).fetchall() == migrated
+
+
+def test_migration_waits_for_a_producer_that_writes_both_channels(connection, database_url, until_blocked):
+    downgrade(database_url, "0025")
+    # Its concurrent build would wait for the producer before any table is locked.
+    connection.execute("CREATE INDEX outbox_events_turns ON outbox_events (position)")
+
+    with ThreadPoolExecutor(1) as pool, psycopg.connect(database_url) as producer:
+        insert_email(producer)
+        migration = pool.submit(migrate, database_url)
+        until_blocked()
+        producer.execute(INSERT_EVENT, ["17", None, None])
+        producer.commit()
+
+    assert migration.result()[-1].id == LATEST_VERSION
