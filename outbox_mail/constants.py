@@ -79,6 +79,12 @@ WAITS_FOR_BROKER: Final = "waiting for the broker"
 SHARES_BROKER: Final = "shares_broker"
 """The heartbeat field that a relay sets if another installation is using the same Redis database."""
 
+FOREIGN_BROKER: Final = "foreign_broker"
+"""The heartbeat field that a worker sets while it takes no tasks, because its Redis database serves another outbox."""
+
+DATABASE_HEADER: Final = "outbox_database"
+"""The task header that identifies the database whose ids the task carries."""
+
 DEDICATED_WORKER: Final = "dedicated"
 """The heartbeat field that says whether a process uses outbox-mail's own Celery app instead of the application's."""
 

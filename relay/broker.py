@@ -72,6 +72,9 @@ class Broker(Protocol):
     broker never loses data.
     """
 
+    stores_marker = False
+    """Whether the broker outlives the relay, and so may lose data or serve another database."""
+
     def publish(self, tasks: Sequence[DeliveryTask], published_at: datetime) -> int:
         """Publish the tasks and return the total number of message ids that they contain.
 
@@ -96,8 +99,8 @@ class Broker(Protocol):
         """
         return True
 
-    def write_marker(self) -> str:
-        """Store a marker value in the broker for detecting data loss, and return the marker.
+    def write_marker(self, database_id: str = "") -> str:  # noqa: ARG002 - for subclasses
+        """Store a marker value in the broker that names the database and reveals data loss, and return the marker.
 
         Raises ``SharedBrokerError`` if another installation is using the same broker.
         """

@@ -25,10 +25,11 @@ _log = logging.getLogger(f"{__package__}.loop")
 
 
 def check_broker_marker(context: RelayContext, heartbeat_job: ScheduledJob, connection: Connection[Any]) -> float:
-    """Replace the marker if the broker has lost it, and return the number of seconds until the next check."""
+    """Replace the marker if it is lost or names another database, and return the seconds until the next check."""
+    database_id = relay_state.read_database_id(connection) if context.broker.stores_marker else ""
     try:
-        if not context.broker.is_intact(context.stored_marker):
-            context.stored_marker = _replace_broker_marker(context, connection)
+        if not (context.broker.is_intact(context.stored_marker) and _names(context.stored_marker, database_id)):
+            context.stored_marker = _replace_broker_marker(context, connection, database_id)
     except SharedBrokerError:
         if not context.shares_broker:
             _log.error("broker_shared", extra={"advice": _SHARED_BROKER_ADVICE})
@@ -42,15 +43,20 @@ def check_broker_marker(context: RelayContext, heartbeat_job: ScheduledJob, conn
     return BROKER_CHECK_SECONDS
 
 
-def _replace_broker_marker(context: RelayContext, connection: Connection[Any]) -> str | None:
-    """Return a new marker and report the loss of the old one, unless another relay has just replaced it."""
+def _names(marker: str | None, database_id: str) -> bool:
+    return not database_id or relay_state.parse_marker_database(marker) == database_id
+
+
+def _replace_broker_marker(context: RelayContext, connection: Connection[Any], database_id: str) -> str | None:
+    """Return a new marker and report any loss of the old one, unless another relay has just replaced it."""
     with connection.transaction():
         marker = relay_state.lock_broker_marker(connection)
-        if context.broker.is_intact(marker):
+        is_intact = context.broker.is_intact(marker)
+        if is_intact and _names(marker, database_id):
             return marker
-        new_marker = context.broker.write_marker()
+        new_marker = context.broker.write_marker(database_id)
         relay_state.save_broker_marker(connection, new_marker)
-    if marker is not None:
+    if marker is not None and not is_intact:
         context.signals.emit(BrokerLost(_count_unclaimed(context, connection)))
     return new_marker
 

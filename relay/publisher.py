@@ -19,8 +19,9 @@ from celery import Celery
 from kombu.exceptions import BatchPublishError, KombuError
 
 from outbox_mail.config.broker_url import find_connection_advice
-from outbox_mail.constants import BROKER_MARK_KEY, Priority
+from outbox_mail.constants import BROKER_MARK_KEY, DATABASE_HEADER, Priority
 from outbox_mail.errors import ConfigurationError
+from outbox_mail.outbox.relay_state import create_marker, parse_marker_database
 
 from .broker import EMPTY, Broker, BrokerError, ChannelConfig, DeliveryTask, SharedBrokerError, format_redacted_error
 
@@ -38,6 +39,8 @@ _MAX_TRACE_CHARS: Final = 512
 class Publisher(Broker):
     """A Celery broker client that connects lazily and reconnects after errors. Not thread-safe."""
 
+    stores_marker = True
+
     def __init__(self, app: Celery, *, timeout_seconds: float) -> None:
         # kombu prefixes its own commands, but not those of the plain Redis client used here.
         self._prefix: str = app.conf.broker_transport_options.get("global_keyprefix", "")
@@ -53,6 +56,8 @@ class Publisher(Broker):
         ``published_at`` is stored in the ``timestamp`` property of every task, so that the relay can later find the
         age of the oldest queued task.
         """
+        database_id = parse_marker_database(self._mark)
+        origin = {DATABASE_HEADER: database_id} if database_id else {}
         with self._translate_errors():
             producer = self._get_producer()
             with producer.batch():
@@ -71,7 +76,7 @@ class Publisher(Broker):
                         exchange="",
                         routing_key=task.config.queues[task.priority],
                         serializer="json",
-                        headers=headers | build_trace_headers(task.trace_context),
+                        headers=headers | origin | build_trace_headers(task.trace_context),
                         timestamp=int(published_at.timestamp()),
                         **properties,
                     )
@@ -90,9 +95,13 @@ class Publisher(Broker):
     def is_intact(self, mark: str | None) -> bool:
         """Return whether Redis still has the given marker."""
         with self._translate_errors():
-            return mark is not None and _read_marker(self._get_redis_client(), self._prefix) == mark.encode()
+            if mark is None or _read_marker(self._get_redis_client(), self._prefix) != mark.encode():
+                return False
+        # Another relay of this database may have written it.
+        self._mark = mark
+        return True
 
-    def write_marker(self) -> str:
+    def write_marker(self, database_id: str = "") -> str:
         """Store a random marker value in Redis so that data loss can be detected later, and return the marker.
 
         Raises ``SharedBrokerError`` if another installation has overwritten a marker that this relay wrote recently.
@@ -104,7 +113,7 @@ class Publisher(Broker):
             is_replaced = _read_marker(client, self._prefix) not in {None, self._mark.encode()}
             if is_replaced and time.monotonic() - self._marked_at < _SHARED_SECONDS:
                 raise SharedBrokerError
-            self._mark, self._marked_at = uuid4().hex, time.monotonic()
+            self._mark, self._marked_at = create_marker(database_id), time.monotonic()
             client.set(self._prefix + BROKER_MARK_KEY, self._mark)
             return self._mark
 

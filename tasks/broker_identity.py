@@ -44,10 +44,8 @@ class BrokerMarkerReader:
             return {SEEN_MARK: self._matched}
         # A relay writes a new marker to Redis before it reports it, so the report must be read first.
         marker = read_reported_broker_marker(connection)
-        try:
-            seen = self._read_marker()
-        except redis.RedisError, KombuError, OSError:
-            self._client = None
+        seen = self.read_marker()
+        if seen is None:
             return {}
         if marker == seen:
             self._matched, self._recheck_at = seen, time.monotonic() + _RECHECK_SECONDS
@@ -62,7 +60,15 @@ class BrokerMarkerReader:
             )
         return {SEEN_MARK: seen, MISSING_MARK: marker}
 
-    def _read_marker(self) -> str:
+    def read_marker(self) -> str | None:
+        """Return the marker in Redis, an empty string if there is none, or None if Redis does not answer."""
+        try:
+            return self._fetch_marker()
+        except redis.RedisError, KombuError, OSError:
+            self._client = None
+            return None
+
+    def _fetch_marker(self) -> str:
         client = self._client
         if client is None:
             client = self._client = create_redis_client(self._app, _TIMEOUT_SECONDS)

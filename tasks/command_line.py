@@ -1,17 +1,20 @@
 """Keeps the command-line defaults of the dedicated processes apart from those of the application's own Celery."""
 
 import logging
-from typing import Any, Final
+from secrets import token_hex
+from typing import Any
 
 import click
 from celery import Celery, signals
 
 from outbox_mail.config.celery_variables import list_ignored_variables
 
-NODE_NAME: Final = "outbox-mail@%h"
-"""The default worker name. Celery's own default would collide with the application's worker on the same host."""
-
 _log = logging.getLogger(__name__)
+
+
+def create_node_name() -> str:
+    """Return a default worker name. It is random, because containers on the host network share a host name and PID."""
+    return f"outbox-mail-{token_hex(3)}@%h"
 
 
 def isolate_command_line(app: Celery, module: str) -> None:
@@ -29,4 +32,4 @@ def isolate_command_line(app: Celery, module: str) -> None:
     context = click.get_current_context(silent=True)
     if context and context.params.get("app") in {module, f"{module}:app", f"{module}.app"}:
         context.auto_envvar_prefix = None
-        context.default_map = {"worker": {"hostname": NODE_NAME}}
+        context.default_map = {"worker": {"hostname": create_node_name()}}

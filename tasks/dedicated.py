@@ -29,6 +29,7 @@ from .celery_compat import (
     skip_busy_queues,
 )
 from .heartbeat import HeartbeatStep, StartHeartbeatStep
+from .own_tasks import OwnTasksStep
 
 
 @celery_signals.setup_logging.connect
@@ -77,7 +78,7 @@ def _initialize_worker(sender: Any, **_: Any) -> None:
     skip_busy_queues(process.can_take_tasks)
     _restore_application_app()
     sender.app.steps["worker"].update((process.WaitForMigrationsStep, StartHeartbeatStep))
-    sender.app.steps["consumer"].add(HeartbeatStep)
+    sender.app.steps["consumer"].update((HeartbeatStep, OwnTasksStep))
     restrict_broker_input(allow_control=process.get_settings().remote_control == "all")
     port = process.get_settings().worker_metrics_port
     if port:

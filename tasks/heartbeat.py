@@ -92,6 +92,7 @@ class HeartbeatStep(bootsteps.StartStopStep):
 
         def announce(connection: Connection[Any]) -> dict[str, Any]:
             announced: dict[str, Any] = marker_reader.read_heartbeat_details(connection)
+            announced |= self._consumer.outbox_own_tasks.read_heartbeat_details(connection)
             announced |= functions.announce(connection)
             announced |= register_worker_routes(destinations, connection)
             # Prefork children write no heartbeats, so their parent repeats their claim probe.

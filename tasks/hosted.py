@@ -35,6 +35,7 @@ from ._consumer import protect_connection_cleanup
 from .broker_identity import BrokerMarkerReader
 from .heartbeat import HeartbeatStep
 from .host_setup import get_pool_name, get_queue, has_fixed_queue_order, print_worker_status
+from .own_tasks import OwnTasksStep
 from .recovery import start_lease_monitor
 from .results import HOSTED_REQUEST, HOSTED_TASK_OPTIONS
 
@@ -81,7 +82,7 @@ def _configure_process(app: Celery, *, serves_metrics: bool) -> None:
 def prepare_worker(app: Celery) -> None:
     """Make the changes that must precede the creation of a worker's consumer."""
     _restore_task_options(app)
-    app.steps["consumer"].add(HeartbeatStep)
+    app.steps["consumer"].update((HeartbeatStep, OwnTasksStep))
 
 
 def start_delivery(worker: Any, queues: list[str]) -> None:

@@ -25,7 +25,7 @@ from outbox_mail.constants import EVENT_QUEUES, QUEUES, Priority
 from outbox_mail.telemetry.logs import configure_logging
 
 from . import app, celery_compat, process
-from .command_line import NODE_NAME
+from .command_line import create_node_name
 from .supervisor import HANDLED_SIGNALS
 from .worker_group import WorkerGroup, create_state_file
 
@@ -124,7 +124,7 @@ def _become_supervisor(pids: Sequence[int], pipe_fds: Sequence[int], options: Se
 @hide_ignored_variables()
 def _parse_options(options: Sequence[str]) -> click.Context:
     """Parse and validate the ``celery worker`` options."""
-    context = celery_compat.parse_worker_options(app, [f"--hostname={NODE_NAME}", *options])
+    context = celery_compat.parse_worker_options(app, [f"--hostname={create_node_name()}", *options])
     problem = celery_compat.find_pool_problem(context.params["pool"], context.params)
     if problem:
         raise click.UsageError(problem, context)
@@ -154,10 +154,12 @@ def _restart_in_background(context: click.Context, options: Sequence[str]) -> No
     Celery's built-in handling of ``--detach`` is bypassed because the resulting worker could not restart on SIGHUP.
     """
     names = ("logfile", "pidfile", "uid", "gid", "umask", "executable", "hostname")
+    # The names of the log and PID files may contain the default name, which a new process would choose again.
+    hostname = f"--hostname={context.params['hostname']}"
     sys.exit(
         celery_compat.detach(
             sys.executable,
-            ["-P", "-m", "outbox_mail.service.tasks.start", *_remove_detach_option(options)],
+            ["-P", "-m", "outbox_mail.service.tasks.start", hostname, *_remove_detach_option(options)],
             app=app,
             **{name: context.params[name] for name in names},
         )

@@ -1,10 +1,13 @@
 """Stores whether the relays are idle, and the random marker that identifies their Redis database."""
 
+import hashlib
 from typing import Any, cast
+from uuid import uuid4
 
 from psycopg import Connection
 
-from outbox_mail.constants import SEEN_MARK
+from outbox_mail.config.database_schema import read_schema
+from outbox_mail.constants import SEEN_MARK, SHARES_BROKER
 from outbox_mail.outbox.process_registry import FRESH_SECONDS
 
 
@@ -21,6 +24,39 @@ def set_relay_idle(connection: Connection[Any], *, asleep: bool) -> bool:
         {"asleep": asleep},
     )
     return changed.rowcount == 1
+
+
+def read_database_id(connection: Connection[Any]) -> str:
+    """Return an id that is the same through every role and pooler, and differs for every copy of the outbox.
+
+    A copy has every stored value, and a snapshot also has the cluster's system identifier. Only the running server
+    tells them apart, so the id changes with a restart or failover, and the relay then writes a new marker.
+    """
+    [(started_at, oid)] = connection.execute(
+        """SELECT extract(epoch FROM pg_postmaster_start_time())::text, oid::text
+            FROM pg_database WHERE datname = current_database()"""
+    ).fetchall()
+    return hashlib.sha256(f"{started_at} {oid} {read_schema()}".encode()).hexdigest()[:16]
+
+
+def create_marker(database_id: str) -> str:
+    """Return a new random marker that names the relay's database."""
+    return f"{database_id}:{uuid4().hex}"
+
+
+def parse_marker_database(marker: str | None) -> str:
+    """Return the database id in a marker, or an empty string if it has none."""
+    return (marker or "").rpartition(":")[0]
+
+
+def has_relay_on_shared_broker(connection: Connection[Any]) -> bool:
+    """Return whether an active relay publishes to a Redis database in which another installation has its marker."""
+    row = connection.execute(
+        f"""SELECT FROM outbox_processes WHERE kind = 'relay' AND details ? '{SHARES_BROKER}'
+            AND progress_at > now() - make_interval(secs => %s) LIMIT 1""",
+        [FRESH_SECONDS],
+    ).fetchone()
+    return row is not None
 
 
 def read_broker_marker(connection: Connection[Any]) -> str | None:

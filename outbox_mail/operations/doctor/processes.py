@@ -38,9 +38,9 @@ def check_processes(connection: Connection[Any], settings: Settings) -> list[Che
         results.append(
             report_problem(
                 "Redis",
-                "another installation uses this Redis database, and each consumes the other's tasks",
+                "the relay of another installation publishes to this Redis database",
                 f"Give each installation a separate database in {state.broker_setting}, such as redis://HOST/1. "
-                "Messages are delayed but not lost",
+                "Messages may be delayed, but are not lost",
                 "another installation uses the same Redis database",
             )
         )

@@ -4,7 +4,15 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from outbox_mail.constants import EVENT_QUEUES, MISSING_MARK, QUEUES, SHARES_BROKER, UPKEEP_QUEUE, WAITS_FOR_BROKER
+from outbox_mail.constants import (
+    EVENT_QUEUES,
+    FOREIGN_BROKER,
+    MISSING_MARK,
+    QUEUES,
+    SHARES_BROKER,
+    UPKEEP_QUEUE,
+    WAITS_FOR_BROKER,
+)
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.doctor.finding import CheckResult, Topic, report_problem
@@ -44,6 +52,23 @@ def check_processes_use_same_broker(connection: Connection[Any], settings: Setti
     ]
 
 
+def check_broker_database(connection: Connection[Any], settings: Settings) -> list[CheckResult]:
+    """Report workers that take no tasks, because the relay of another database has marked their Redis database."""
+    state = read_process_health(connection, stale_seconds=settings.health_stale_seconds)
+    names = [worker.name for worker in state.alive["worker"] if worker.details.get(FOREIGN_BROKER)]
+    if not names:
+        return []
+    return [
+        report_problem(
+            "Redis",
+            f"no task is taken by {', '.join(names)}, whose Redis database has the marker of another database's relay",
+            f"Give each installation a separate database in {state.broker_setting}, such as redis://HOST/1. "
+            "If PostgreSQL has restarted or moved, start a relay instead, which renews the marker",
+            "a worker uses the Redis database of another installation",
+        ).about(Topic.PROCESSES)
+    ]
+
+
 def check_queues(connection: Connection[Any], settings: Settings) -> list[CheckResult]:
     """Check that a worker is consuming the periodic jobs queue and every Celery queue that has waiting messages."""
     workers = read_process_health(connection, stale_seconds=settings.health_stale_seconds).alive["worker"]
@@ -75,4 +100,4 @@ def check_queues(connection: Connection[Any], settings: Settings) -> list[CheckR
     ]
 
 
-CHECKS: Final = (check_processes_use_same_broker, check_queues)
+CHECKS: Final = (check_processes_use_same_broker, check_broker_database, check_queues)

@@ -44,7 +44,7 @@ def test_delivery_beside_another_celery_app(
         deployment.wait_until(deployment.all_sent(1))
         deployment.wait_until(lambda: "Sending due task" in deployment.log(beat))
         assert "celery_variables_ignored" in deployment.log(worker)
-        assert next(iter(shop.control.ping(limit=1, timeout=30)[0])).startswith("outbox-mail@")
+        assert next(iter(shop.control.ping(limit=1, timeout=30)[0])).startswith("outbox-mail-")
         assert client.hexists("unacked", "waiting")
         deployment.wait_until(lambda: deployment.query("SELECT 1 FROM outbox_processes WHERE kind = 'worker'"))
         assert check_shared_broker(connection, settings) == []
