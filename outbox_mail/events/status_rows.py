@@ -71,14 +71,12 @@ DELIVERY_WAITS_SQL: Final = f"""
         SELECT d.id, d.event_id, d.destination FROM {EVENTS.table} d WHERE d.id = wanted.id LIMIT 1) s"""
 
 # Only a worker knows the destination's URL, so its error is the only sign that the id belongs to another system.
-# Events in the old form can have an entity in common with another account, to which the id may belong.
+# An event in the old form reports no id, because it may be another account's.
 _REMOTE_ID: Final = f"""
     SELECT r.remote_id FROM outbox_event_remote_ids r
     WHERE r.entity_type = s.entity_type AND r.entity_id = s.entity_id AND r.destination = s.destination
         AND NOT r.stale AND (head.status = '{Status.PENDING}' AND head.error_code = '{URL_CHANGED_CODE}') IS NOT TRUE
-        AND (event.account IS NULL OR {build_owner_sql("s.entity_id")} IS NOT NULL OR NOT EXISTS (
-            SELECT FROM outbox_events e WHERE e.entity_type = s.entity_type AND e.entity_id = s.entity_id
-                AND e.account <> event.account OFFSET 0))"""
+        AND (event.account IS NULL OR {build_owner_sql("s.entity_id")} IS NOT NULL)"""
 
 
 def build_event_statuses_sql(parameter_names: Collection[str], *, latest: bool) -> str:

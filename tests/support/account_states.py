@@ -8,6 +8,7 @@ from psycopg.sql import SQL, Identifier, Literal
 
 from outbox_mail import emit
 from outbox_mail.events.outbox import EVENTS
+from outbox_mail.outbox.own_names import to_stored_name
 from outbox_mail.outbox.records import Outbox
 from tests.support.emails import Connection, insert_email
 
@@ -31,7 +32,7 @@ def insert_message(
     event_id = emit(connection, "order.placed", {}, entity=("customer", "ada@example.com"), account=account)
     connection.execute("UPDATE outbox_events SET routed_at = now() WHERE id = %s", [event_id])
     values = {"event_id": event_id, "destination": "erp", "type": "order.placed", "account": account, "status": status}
-    values |= {"entity_type": "customer", "entity_id": "ada@example.com"}
+    values |= {"entity_type": "customer", "entity_id": to_stored_name(account, "ada@example.com")}
     if status == "FAILED":
         values |= {"failed_at": timedelta(0), "error_code": "http_422"}
     values |= columns

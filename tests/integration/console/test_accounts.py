@@ -136,7 +136,7 @@ def test_replay_leaves_the_events_and_remote_ids_of_other_accounts(connection: C
     connection.execute("UPDATE outbox_events SET routed_at = now()")
     connection.execute(
         """INSERT INTO outbox_event_remote_ids (destination, entity_type, entity_id, remote_id, seq, assigned_at)
-            SELECT 'erp', 'order', name, name, 1, now() FROM unnest('{a,b,expired}'::text[]) name"""
+            SELECT 'erp', 'order', name || chr(31) || name, name, 1, now() FROM unnest('{a,b,expired}'::text[]) name"""
     )
     erp = RegisteredDestination("erp", ["*"], "wait")
 

@@ -134,16 +134,13 @@ def test_messages_in_the_old_form_are_found_by_id_and_in_their_accounts_log_only
         assert list_ids(connection, entities=[ORDER]) == []
 
 
-def test_event_in_the_old_form_has_no_remote_id_if_another_account_has_its_entity(connection):
-    event = emit_in_old_form(connection, **EVENT, account="acme")
+def test_event_in_the_old_form_does_not_report_another_accounts_remote_id(connection):
+    for account in ("acme", "bolt"):
+        emit_in_old_form(connection, **EVENT, account=account)
     route_events(connection, configure("erp"))
     connection.execute(
         """INSERT INTO outbox_event_remote_ids (entity_type, entity_id, destination, remote_id, seq)
         VALUES ('order', '17', 'erp', 'R-1', 1)"""
     )
-    assert [each.remote_id for each in get_event_statuses(connection, ids=[event])] == ["R-1"]
-
-    emit_in_old_form(connection, **EVENT, account="bolt")
-    route_events(connection, configure("erp"))
 
     assert [each.remote_id for each in get_event_statuses(connection, account="bolt", limit=9)] == [None]

@@ -62,7 +62,7 @@ def test_producer_reads_only_the_reason_of_the_own_account(connection: Connectio
 
     with psycopg.connect(build_role_url("producer", database_url)) as producer:
         emails = get_email_statuses(producer, ids=ids)
-        [event] = get_event_statuses(producer, entities=[("order", "acme")])
+        [event] = get_event_statuses(producer, entities=[("order", "acme")], account="acme")
         assert producer.execute("SELECT * FROM outbox_account_errors('mail', '{ses,erp/acme}')").fetchall() == []
 
     assert [(each.account, each.state, each.error) for each in emails] == [

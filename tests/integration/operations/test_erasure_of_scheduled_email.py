@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from outbox_mail import Account, InvalidRequestError, emit, enqueue
+from outbox_mail import Account, InvalidRequestError, enqueue
 from outbox_mail.accounts import erase_person
 from outbox_mail.mail.secrets.stored_parameters import decrypt_parameters
 from outbox_mail.operations.privacy.erasure_plan import plan_erasure
@@ -14,6 +14,7 @@ from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email, read_statuses
 from tests.support.guides import read_section
 from tests.support.logins import build_role_url
+from tests.support.plain_ids import emit_in_old_form
 
 ADA, BO = "ada@example.com", "bo@example.com"
 LATER = {"send_at": timedelta(days=3), "due_at": timedelta(days=3)}
@@ -104,8 +105,8 @@ def suppress_for_acme(connection):
     connection.execute("INSERT INTO email_suppressions VALUES (%s, 'complaint', 'ses')", [f"acme\x1f{ADA}"])
 
 
-def emit_for_acme(connection):
-    emit(connection, "user.created", {"name": "Ada"}, entity=("user", 7), account="acme")
+def emit_old_event_for_acme(connection):
+    emit_in_old_form(connection, "user.created", {"name": "Ada"}, entity=("user", 7), account="acme")
     connection.execute("UPDATE outbox_events SET routed_at = now()")
 
 
@@ -115,7 +116,7 @@ def emit_for_acme(connection):
         lambda connection: insert_email(connection, account="acme", **LATER),
         lambda connection: insert_email(connection, "SENT", to=[BO], cc=[ADA], account="acme"),
         suppress_for_acme,
-        emit_for_acme,
+        emit_old_event_for_acme,
     ],
 )
 def test_an_erasure_without_an_account_changes_no_tenants_data(connection, erase, store):

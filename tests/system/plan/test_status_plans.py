@@ -7,7 +7,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox_mail import Account, get_email_statuses, get_event_statuses
+from outbox_mail import ALL_ACCOUNTS, Account, get_email_statuses, get_event_statuses
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import register_routes
 from outbox_mail.events.statuses import build_event_status_query, fetch_event_statuses
@@ -136,7 +136,7 @@ def test_pages_and_tags_read_few_rows_beside_a_large_account(populated_db, plans
         assert len(get_email_statuses(populated_db, account=account, limit=5, before=emails[-1].id)) == 5
         events = get_event_statuses(populated_db, account=account, limit=5)
         assert len(get_event_statuses(populated_db, account=account, limit=5, before=events[-1].event_id)) == 5
-    assert len(get_email_statuses(populated_db, tag="patient:8")) == 1
+    assert len(get_email_statuses(populated_db, tag="patient:8", account=ALL_ACCOUNTS)) == 1
     assert len(get_email_statuses(populated_db, tag="patient:8", account=Account("busy"), limit=5)) == 1
 
     assert max(count_rows_read(plan) for plan in plans) < 100

@@ -341,11 +341,11 @@ def _list_calls(run, position):
 
 
 def _list_earlier(run, position):
-    """Return the earlier messages that this one waits for. All email shares its keys, and no destination does."""
+    """Return the messages that this one waits for. An account's email shares its keys, and no destination does."""
     scenario = run.scenario
 
     def get_key(message):
-        return message.key, message.is_event and scenario.get_providers(message)
+        return message.account, message.key, message.is_event and scenario.get_providers(message)
 
     message = scenario.messages[position]
     earlier = scenario.messages[:position] if message.key else ()
