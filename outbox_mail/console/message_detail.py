@@ -16,8 +16,10 @@ from outbox_mail.constants import PRERENDERED_NAMES
 from outbox_mail.errors import NotFoundError, UsageError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.mail.secrets.stored_parameters import has_removed_secrets
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.filters import parse_message_id
+from outbox_mail.operations.messages.action_registry import REQUEUE
 from outbox_mail.operations.messages.delivery_report import build_delivery_report
 from outbox_mail.operations.messages.displayed_fields import select_displayed_fields
 from outbox_mail.operations.messages.downloads import download_attachment, download_eml, view_parameters
@@ -79,6 +81,9 @@ def _show_message(request: PageRequest, parameters: Mapping[str, str] | None = N
         if not resend_problem or not redirect_problem:
             copy_template = choose_copy_template(row, templates, settings)
         suppressed = find_suppressed_recipients(connection, row, settings, templates)
+    has_lost_secrets = row["status"] == Status.FAILED and has_removed_secrets(row["parameters"])
+    if has_lost_secrets:
+        offered[id_] = [action for action in offered[id_] if action is not REQUEUE]
     return request.render_page(
         "message.html",
         row={name: value for name, value in row.items() if name != "parameters"},
@@ -89,6 +94,7 @@ def _show_message(request: PageRequest, parameters: Mapping[str, str] | None = N
         mail=mail,
         attachments=_list_attachments(row, mail),
         offered=offered,
+        has_lost_secrets=has_lost_secrets,
         replacement=replacement,
         may_retry=may_retry,
         copy_template=copy_template,

@@ -10,6 +10,7 @@ from outbox_mail.console import failures
 from outbox_mail.console.auth import AccessPolicy
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.routes import register_routes
+from outbox_mail.mail.secrets.stored_parameters import strip_secrets
 from tests.support.emails import insert_email
 from tests.support.event_worker import reject_order, worker
 from tests.support.sample_emails import insert_refused, insert_waiting
@@ -49,6 +50,12 @@ def test_lists_offer_no_retry_for_a_blocked_event(browse, worker):
     worker.emit("order.paid", ("order", "42"))
 
     assert re.findall(r'name="action" value="(\w+)"', browse().get("/events?status=PENDING").text) == ["cancel"]
+
+
+def test_email_without_its_secrets_is_not_offered_for_a_requeue(browse, connection):
+    id_ = insert_email(connection, "FAILED", parameters=strip_secrets({}, {"link": "hidden"}))
+
+    assert re.findall(r'name="action" value="(\w+)"', browse().get(f"/messages/{id_}").text) == ["discard"]
 
 
 def test_refusals_name_no_command_or_option(browse, worker):

@@ -13,7 +13,8 @@ import pytest
 from outbox_mail import CancelResult, cancel, enqueue, get_email_statuses
 from outbox_mail.errors import RefusedError
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.messages.actions import CANCEL, REQUEUE, apply_action
+from outbox_mail.operations.messages.action_registry import REQUEUE_REPLACED
+from outbox_mail.operations.messages.actions import CANCEL, apply_action
 from outbox_mail.operations.messages.resend import resend_email
 from outbox_mail.operations.schema.role_script import build_roles_sql
 from outbox_mail.outbox import audit_log
@@ -83,7 +84,11 @@ def test_copies_and_their_copies_are_cancelled(
     connection: Connection, database_url: str, original: UUID, copy: UUID, resend: Resend, field: str
 ) -> None:
     apply_action(connection, CANCEL, copy, **OPERATOR)
-    second, sibling = resend(copy, "ada@example.org"), resend(original, "ada@example.net")
+    second = resend(copy, "ada@example.org")
+    # An original gets a second copy only after it has been requeued.
+    for action in (REQUEUE_REPLACED, CANCEL):
+        apply_action(connection, action, original, **OPERATOR)
+    sibling = resend(original, "ada@example.net")
 
     with psycopg.connect(build_role_url("producer", database_url)) as application:
         result = cancel(application, **select(field, original), free_sent_keys=True)
@@ -270,7 +275,7 @@ def test_copy_is_cancelled_in_a_separate_schema(
 def test_operator_cancels_only_the_emails_that_they_select(connection: Connection, original: UUID, copy: UUID) -> None:
     with pytest.raises(RefusedError):
         apply_action(connection, CANCEL, original, **OPERATOR)
-    apply_action(connection, REQUEUE, original, **OPERATOR)
+    apply_action(connection, REQUEUE_REPLACED, original, **OPERATOR)
 
     apply_action(connection, CANCEL, original, **OPERATOR)
 

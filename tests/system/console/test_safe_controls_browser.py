@@ -43,6 +43,9 @@ def test_refused_email_shows_the_reply_and_its_resend_replaces_it(page, url, con
     assert_accessible(page)
     assert warning.bounding_box()["y"] < page.get_by_role("main").get_by_role("button").first.bounding_box()["y"]
     expect(page.get_by_role("button", name="Resend")).to_have_count(0)
+    page.get_by_label("Reason for the audit log").fill("duplicate, discard it")
+    page.keyboard.press("Enter")
+    expect(page.get_by_label("Also send it to ada@exmaple.com")).to_be_focused()
     page.goto(f"{url}act?status=FAILED&error_code=discarded")
     expect(page.get_by_role("heading", level=1)).to_have_text("Requeue: 0 messages")
     assert original not in [id_ for id_, *_ in list_pending(connection)]
