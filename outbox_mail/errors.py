@@ -10,8 +10,8 @@ lazy from uuid import UUID
 class OutboxMailError(Exception):
     """Base class for all errors raised by this library."""
 
+    # The web console shows this instead of a message that names a command or an option.
     console_message: str | None = None
-    """What the web console shows instead of a message that names a command or an option."""
 
     def with_advice(self, *, cli: str, console: str = "") -> Self:
         """End the message with advice for the command line, and give the console advice about its own controls."""

@@ -71,7 +71,7 @@ def _assess_failures(groups: Sequence[FailureGroup], sent: int, period: str) -> 
         return report_ok("FAILED", details, f"{brief}{accounts}")
     remedy = f"To send them again: outbox-mail requeue --error-code {code} --failed-since 1h --reason fixed"
     if code in REFUSED_RECIPIENT_CODES:
-        remedy = "To correct an address: outbox-mail resend ID --to ADDRESS --reason corrected"
+        remedy = f"To correct an address: outbox-mail resend ID --to ADDRESS --reason corrected. {remedy}"
     return result.about(
         Topic.FAILURES,
         commands=f"To find the cause: outbox-mail list --status failed --error-code {code}, then outbox-mail show ID. "
@@ -111,5 +111,8 @@ def _get_advice(code: str) -> str:
             "If the template is at fault, fix it and requeue them"
         )
     if code in REFUSED_RECIPIENT_CODES:
-        return "Read why the recipients were refused. If an address is wrong, resend that email to another address"
+        return (
+            "Read why the recipients were refused. If an address is wrong, resend that email to another address. "
+            "Requeue only if the server was at fault"
+        )
     return "Fix the cause, then requeue the emails"

@@ -213,6 +213,7 @@ def test_recent_failures_are_grouped_by_code(
     check = run_doctor(settings)["FAILED"]
     assert check.level == Severity.PROBLEM
     assert check.found == "11 in the last hour: recipients_refused (10), template_error (1)"
+    assert "outbox-mail resend ID --to" in check.advice
     assert "outbox-mail requeue --error-code recipients_refused" in check.advice
     assert "enqueue these emails again" not in check.advice
     connection.execute("UPDATE email_messages SET error_code = 'parameter_missing' WHERE error_code <> 'cancelled'")

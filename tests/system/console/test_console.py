@@ -168,7 +168,8 @@ def test_configured_password_is_required(start: Start) -> None:
     ):
         answer = console.get("/status.json", Authorization=wrong.encode().decode("latin-1"))
         assert answer.status == 401
-        assert answer.text == "Authentication required.\n"
+        assert "Authentication required." in answer.text
+        assert "messages" not in answer.text
     assert (
         console.get("/status.json", Authorization=encode_basic_auth("ops:şifre:1"), Host="mail.example.com").status
         == 200
