@@ -290,7 +290,7 @@ def test_operator_requeues_pauses_and_schedules_maintenance(
         page.get_by_label("Start (").fill(f"{tomorrow}T22:00")
         page.get_by_label("End (").fill(f"{tomorrow}T21:00")
         page.get_by_role("button", name="Pause").click()
-        expect(page.get_by_role("alert")).to_contain_text("until: must be after the start time")
+        expect(page.get_by_role("alert")).to_contain_text("end: must be after the start time")
         expect(page.get_by_role("alert")).to_be_in_viewport()
         assert_accessible(page)
         # The other fields keep their values.
