@@ -72,7 +72,7 @@ class Broker(Protocol):
     broker never loses data.
     """
 
-    stores_marker = False
+    stores_marker: bool = False
     """Whether the broker outlives the relay, and so may lose data or serve another database."""
 
     def publish(self, tasks: Sequence[DeliveryTask], published_at: datetime) -> int:

@@ -29,6 +29,7 @@ def test_skipped_checks_keep_their_released_names(database_url: str, monkeypatch
             "account provider",
             "account provider",
             "account setting",
+            "broker database",
             "held accounts",
             "feedback",
             "files table",
