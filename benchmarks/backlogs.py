@@ -1,7 +1,7 @@
 """Measure what a backlog, or a large configuration, costs the messages that have nothing to do with it.
 
 Each scenario starts its own deployment at default settings, commits its backlog and never drains it. Probes
-start as soon as the backlog is committed, or routed if it consists of events, and the slowest one is reported. A probe
+start as soon as the backlog is committed, unless they must meet it parked, and the slowest one is reported. A probe
 that times out is reported as infinity, and a scenario that could not be measured as NaN. Both miss their target.
 """
 
@@ -58,6 +58,8 @@ _SCENARIO_TARGETS: Final[Mapping[str, Mapping[str, Target]]] = {
 """The targets that replace those in ``TARGETS``. These probes take longer, because another email must go first."""
 _DOMAIN: Final = "example.com"
 _PROBE_INTERVAL_SECONDS: Final = 0.5
+_FIRST_IMPORTED_ID: Final = 1_000_000
+"""The probes have the ids below this one."""
 _ORDERS_PER_ROW: Final = 0.3
 _DJANGO_EMAILS_PER_ROW: Final = 0.1
 _DJANGO_PROVIDER_LATENCY_MS: Final = 100
@@ -158,6 +160,15 @@ def measure_listed_recipient(start: Start, size: Size, **configuration: int) -> 
         delays = [math.nan if deployment.has_passed_newsletter(name) else delay for name, delay in receipts.items()]
         waiting = deployment.read_number(_NEWSLETTERS_SQL)
     return {"probe_seconds": find_slowest(delays, waiting=waiting, rows=size.rows)}
+
+
+def measure_import(start: Start, size: Size) -> Figures:
+    """Time urgent events from the moment that an import for the same destination is committed, before it is routed."""
+    with start() as deployment:
+        deployment.add_events("probe", range(_FIRST_IMPORTED_ID, _FIRST_IMPORTED_ID + size.rows))
+        delays = list(_send_probes(deployment, partial(deployment.send_event, priority="high"), size).values())
+        sent = deployment.read_number(f"{_DELIVERIES_SQL} WHERE status = 'SENT'")
+    return {"probe_seconds": find_slowest(delays, waiting=size.rows - sent, rows=size.rows)}
 
 
 def measure_offline_destination(start: Start, size: Size) -> Figures:
@@ -283,6 +294,7 @@ SCENARIOS: Final[Mapping[str, Callable[[Start, Size], Figures]]] = {
     "broken_provider": partial(measure_email_backlog, tags=[BULK_PROVIDER], broken_provider=True),
     "limited_domain": partial(measure_email_backlog, domain=LIMITED_DOMAIN),
     "ordering_key": partial(measure_email_backlog, ordering_key="newsletter"),
+    "import": measure_import,
     "offline_destination": measure_offline_destination,
     "orders": measure_waiting_orders,
     "destinations": measure_many_destinations,

@@ -78,11 +78,11 @@ class Deployment:
             enqueue(self.connection, **service.mail(address))
         return address
 
-    def send_event(self) -> str:
+    def send_event(self, priority: str = "normal") -> str:
         """Commit an event for the healthy destination, and return its name."""
         number = next(self._numbers)
         with self.connection.transaction():
-            emit(self.connection, "probe.saved", EVENT, entity=("probe", number))
+            emit(self.connection, "probe.saved", EVENT, entity=("probe", number), priority=priority)
         return f"probe/{number} 1"
 
     def wait_for_arrival(self, name: str, *, until: float) -> float:
@@ -124,7 +124,7 @@ class Deployment:
     def wait_until_routed(self) -> float:
         """Wait until every event has been routed, and return the time that this took."""
         started_at = time.monotonic()
-        # Events are routed in order, so the last one is found without reading the dead entries of the others.
+        # The newest is routed last, so it is found without reading the dead entries of the others.
         last = "SELECT position FROM outbox_events WHERE routed_at IS NULL ORDER BY position DESC LIMIT 1"
         wait_until(lambda: not self.connection.execute(last).rowcount, SETUP_SECONDS, "routing", every_seconds=0.1)
         return time.monotonic() - started_at

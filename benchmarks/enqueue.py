@@ -7,7 +7,7 @@ The baselines validate nothing, and use the same JSON library and time-ordered i
 different recipient, so the cache of normalized addresses never helps.
 
 With ``--against``, each version writes to its own server through psycopg, and the two take turns. A transaction then
-contains nothing but the call. The ratios are the working tree's rates relative to the commit's.
+contains nothing but the call. The ratios are the working tree's rates relative to the commit's, and include ``emit``.
 """
 
 import gc
@@ -43,6 +43,7 @@ from uuid_utils import compat, uuid7
 
 from benchmarks.harness import AtLeast, AtMost, Target, build_parser, compute_median_ratio, report
 from benchmarks.infrastructure import Testbed, start_testbed
+from benchmarks.peers.sample_event import EVENT
 from benchmarks.version_comparison import MIN_RATE, prepare_versions, report_comparison
 from outbox_mail import MessageRequest, Priority, enqueue, enqueue_many
 from outbox_mail.mail.tables import email_messages
@@ -228,8 +229,9 @@ def measure_bulk(testbed: Testbed, count: int, rounds: int) -> dict[str, float]:
 
 
 def compare_with_commit(commit: str, turns: int, count: int, rounds: int) -> dict[str, float]:
-    """Return the rates of ``enqueue`` and ``enqueue_many`` relative to the commit's."""
+    """Return the rates of ``enqueue``, ``enqueue_many`` and ``emit`` relative to the commit's."""
     messages = map(build_message, itertools.count())
+    events = ({"type": "order.placed", "data": EVENT, "entity": ("order", number)} for number in itertools.count())
     with prepare_versions(commit) as versions, ExitStack() as running:
         producers, connections = [], []
         for version in versions:
@@ -241,11 +243,12 @@ def compare_with_commit(commit: str, turns: int, count: int, rounds: int) -> dic
 
         def time_turn(number: int, function_name: str, size: int) -> tuple[float, float]:
             """Return the commit's time and the working tree's. They take turns at going first."""
-            requests = list(itertools.islice(messages, size))
+            requests = list(itertools.islice(events if function_name == "emit" else messages, size))
             seconds = {index: producers[index](function_name, requests) for index in (number % 2, 1 - number % 2)}
             return seconds[1], seconds[0]
 
         single = [time_turn(number, "enqueue", _CALLS_PER_TURN) for number in range(_WARMUP_ROUNDS + turns)]
+        emitted = [time_turn(number, "emit", _CALLS_PER_TURN) for number in range(_WARMUP_ROUNDS + turns)]
         bulk = []
         for number in range(rounds):
             for connection in connections:
@@ -254,7 +257,11 @@ def compare_with_commit(commit: str, turns: int, count: int, rounds: int) -> dic
             bulk.append(time_turn(number, "enqueue_many", count))
         for version in versions:
             version.check_imports(uses_celery=False, uses_relay=False)
-    return {"vs_commit": compute_median_ratio(single[_WARMUP_ROUNDS:]), "many_vs_commit": compute_median_ratio(bulk)}
+    return {
+        "vs_commit": compute_median_ratio(single[_WARMUP_ROUNDS:]),
+        "many_vs_commit": compute_median_ratio(bulk),
+        "emit_vs_commit": compute_median_ratio(emitted[_WARMUP_ROUNDS:]),
+    }
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -269,7 +276,7 @@ def main(arguments: list[str] | None = None) -> int:
     args = options.parse_args(arguments)
     if args.against is not None:
         compare = partial(compare_with_commit, args.against, args.turns, args.rows, args.rounds)
-        limits = {"vs_commit": MIN_RATE, "many_vs_commit": MIN_RATE}
+        limits = {"vs_commit": MIN_RATE, "many_vs_commit": MIN_RATE, "emit_vs_commit": MIN_RATE}
         return report_comparison("enqueue", compare, limits, as_json=args.json, full_size=args.rows >= MANY)
     with start_testbed() as testbed:
         ratios = measure_single(testbed, args.turns) | measure_bulk(testbed, args.rows, args.rounds)

@@ -95,7 +95,7 @@ class Version:
 
     @contextmanager
     def start_timed_producer(self, environment: Environment) -> Iterator[TimedProducer]:
-        """Yield a function that writes requests with this version's ``enqueue`` or ``enqueue_many``, and times that."""
+        """Yield a function that writes requests with the named function of this version, and times that."""
         command = [sys.executable, str(_SCRIPTS / "producer.py"), "time"]
         pipe = subprocess.PIPE
         with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=environment, cwd=ROOT) as process:

@@ -28,14 +28,15 @@ def time_each_turn() -> None:
     with psycopg.connect(os.environ["OUTBOX_MAIL_DATABASE_URL"]) as connection:
         while sys.stdin.buffer.peek(1):
             function_name, requests = pickle.load(sys.stdin.buffer)
+            write = getattr(outbox_mail, function_name)
             began = time.perf_counter()
-            if function_name == "enqueue":
-                for request in requests:
-                    outbox_mail.enqueue(connection, **request)
-                    connection.commit()
-            else:
-                outbox_mail.enqueue_many(connection, requests)
+            if function_name.endswith("_many"):
+                write(connection, requests)
                 connection.commit()
+            else:
+                for request in requests:
+                    write(connection, **request)
+                    connection.commit()
             print(time.perf_counter() - began, flush=True)
 
 

@@ -46,5 +46,5 @@ def test_enqueue_is_compared_with_a_release() -> None:
 
     ratios = compare_with_commit(RELEASE, turns=2, count=300, rounds=2)
 
-    assert ratios.keys() == {"vs_commit", "many_vs_commit"}
+    assert ratios.keys() == {"vs_commit", "many_vs_commit", "emit_vs_commit"}
     assert all(map(math.isfinite, ratios.values()))

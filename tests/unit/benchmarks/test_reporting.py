@@ -53,7 +53,7 @@ def test_promise_for_urgent_email_decides_the_exit_code(slowest_seconds, code):
     [
         ("send", "version_comparison.measure", ["vs_commit"], ["cpu_vs_commit"]),
         ("events", "version_comparison.measure", ["vs_commit"], ["cpu_vs_commit"]),
-        ("enqueue", "enqueue.compare_with_commit", ["vs_commit", "many_vs_commit"], []),
+        ("enqueue", "enqueue.compare_with_commit", ["vs_commit", "many_vs_commit", "emit_vs_commit"], []),
         ("relay", "relay.compare_with_commit", ["vs_commit"], []),
         ("snapshot", "snapshot.compare_with_commit", ["last_tenth_vs_commit"], []),
         ("steady", "steady.compare_with_commit", [], ["steady_total_cpu", "limited_total_cpu"]),
