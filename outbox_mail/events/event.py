@@ -84,6 +84,8 @@ class OutgoingEvent:
     """Raises ``DeliveryError`` if the application has forgotten the account's remote ids since the claim."""
     delivery: DeliveryDetails | None = None
     """Internal. It is None in a preview or a test, where there is no delivery."""
+    declared_version: int = field(default=1, repr=False, compare=False)
+    """Internal. The version of the event's type that the destination's upcasters produce."""
 
     @property
     def stored_entity(self) -> tuple[str, str]:

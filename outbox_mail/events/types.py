@@ -57,6 +57,15 @@ def validate_type_name(value: object, field: str = "type") -> str:
     return name
 
 
+def find_model_version(type_: str, data_class: type) -> int:
+    """Return the lowest version of the type whose model is the class, or else its nearest base. The default is 1."""
+    if versions := _declared.get(type_):
+        for model in data_class.__mro__:
+            if matches := [version for version, each in versions.items() if each.schema is model]:
+                return min(matches)
+    return 1
+
+
 def validate_event_against_declaration(type_: str, version: int, data: str, data_class: type = dict) -> None:
     """Check an event against its ``event_type()`` declaration, if it has one.
 
@@ -80,7 +89,7 @@ def validate_event_against_declaration(type_: str, version: int, data: str, data
                 raise InvalidRequestError(
                     "version",
                     f"{data_class.__name__} is the model for version {other} of {type_}, not for version {version}",
-                    f"Pass version={other}, or pass a dict to send this data as version {version}",
+                    f"Leave out version, or pass a dict to send this data as version {version}",
                 )
     check = versions[version].check
     if check is not None and (violation := check(data)) is not None:

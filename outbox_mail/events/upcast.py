@@ -50,9 +50,9 @@ def upcast[StepT: Step](type_: str, version: int) -> Callable[[StepT], StepT]:
 
 
 def wait_for_unknown_versions(module_name: str) -> None:
-    """Keep events of an unknown version from the destinations whose ``upcasts`` key names this module.
+    """Keep events of an unknown version from the webhooks and brokers whose ``upcasts`` key names this module.
 
-    Call it at the top of the module::
+    An API function never receives such events. For other destinations, call this at the top of the module::
 
         wait_for_unknown_versions(__name__)
 

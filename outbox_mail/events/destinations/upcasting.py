@@ -1,9 +1,7 @@
 """Converts events to their latest schema version before sending, for receivers that cannot do so themselves."""
 
-import logging
 from copy import copy
 from dataclasses import replace
-from threading import Lock
 from typing import TYPE_CHECKING, Final, Self
 
 from outbox_mail.errors import ErrorClass, EventVersionError, FailureScope, ProviderError
@@ -23,8 +21,6 @@ from outbox_mail.outbox.write.text_encoding import encode_json
 if TYPE_CHECKING:
     from outbox_mail.events.destinations.account_http import AccountHttp
 
-_log: Final = logging.getLogger(__name__)
-
 _RETRY_SECONDS: Final = 30.0
 
 
@@ -36,21 +32,17 @@ class UpcastingDestination:
         self.module_name = module_name
         self.capabilities = destination.capabilities
         self.oauth_client = find_oauth_client(destination)
-        self._logged_versions: set[tuple[str, int]] = set()
-        self._lock = Lock()
 
     def send(self, event: OutgoingEvent, deadline: Deadline) -> SendResult:
         """Convert the event to its latest schema version and send it.
 
-        A newer event is sent unchanged, unless the module has called ``wait_for_unknown_versions()``.
+        A newer event is passed on unchanged, unless the module has called ``wait_for_unknown_versions()``.
         """
-        latest = get_latest_version(event.type)
-        if event.version < latest:
+        event = replace(event, declared_version=get_latest_version(event.type))
+        if event.version < event.declared_version:
             event = _upcast_to_latest_version(event)
-        elif event.version > latest:
-            if is_waiting_for_unknown_versions(self.module_name):
-                raise _build_wait_error(event, latest)
-            self._log_unknown_version(event)
+        elif is_waiting_for_unknown_versions(self.module_name):
+            require_declared_version(event)
         return self.destination.send(event, deadline)
 
     def copy_for_account(self, account: str | None, settings: AccountHttp | None = None) -> Self:
@@ -63,31 +55,19 @@ class UpcastingDestination:
         """Close the wrapped destination."""
         self.destination.close()
 
-    def _log_unknown_version(self, event: OutgoingEvent) -> None:
-        with self._lock:
-            if (event.type, event.version) in self._logged_versions:
-                return
-            self._logged_versions.add((event.type, event.version))
-        _log.warning(
-            "unknown_event_version_sent",
-            extra={
-                "destination": event.destination,
-                "type": event.type,
-                "version": event.version,
-                "reason": f"to make such events wait, call wait_for_unknown_versions(__name__) in {self.module_name}",
-            },
+
+def require_declared_version(event: OutgoingEvent) -> None:
+    """Make the event wait, without using an attempt, if its version is newer than the destination has declared."""
+    if event.version > event.declared_version:
+        raise ProviderError(
+            VERSION_ERROR_CODE,
+            f"{event.type} has version {event.version}, but {event.destination} expects version "
+            f"{event.declared_version}. Deploy workers that support the new version, with "
+            f'@upcast("{event.type}", {event.declared_version}) in the module that the destination names in upcasts',
+            error_class=ErrorClass.UNAVAILABLE,
+            retry_after_seconds=_RETRY_SECONDS,
+            reach=FailureScope.ONE,
         )
-
-
-def _build_wait_error(event: OutgoingEvent, latest: int) -> ProviderError:
-    return ProviderError(
-        VERSION_ERROR_CODE,
-        f"{event.type} has version {event.version}, but {event.destination} expects version {latest}. "
-        f'Deploy workers that support the new version and define @upcast("{event.type}", {latest})',
-        error_class=ErrorClass.UNAVAILABLE,
-        retry_after_seconds=_RETRY_SECONDS,
-        reach=FailureScope.ONE,
-    )
 
 
 def _upcast_to_latest_version(event: OutgoingEvent) -> OutgoingEvent:

@@ -111,7 +111,7 @@ def test_undeclared_version_is_rejected(connection: Connection) -> None:
         emit(connection, "order.placed", {}, entity=("order", 42), version=2)
 
 
-def test_model_of_another_version_is_refused(connection: Connection) -> None:
+def test_event_takes_its_version_from_its_model(connection: Connection) -> None:
     class StoredLine(Line):
         warehouse: str
 
@@ -123,15 +123,16 @@ def test_model_of_another_version_is_refused(connection: Connection) -> None:
     event_type("stock.counted", version=3, schema=StoredLine)
     line = StoredLine(sku="A", quantity=5, warehouse="izmir")
 
-    with pytest.raises(InvalidRequestError, match=r"^version: .*StoredLine.*version 2.*Pass version=2"):
-        emit(connection, "stock.counted", line, entity=("product", 1))
-    emit(connection, "stock.counted", line, entity=("product", 1), version=2)
+    with pytest.raises(InvalidRequestError, match=r"^version: .*StoredLine.*version 2"):
+        emit(connection, "stock.counted", line, entity=("product", 1), version=1)
+    emit(connection, "stock.counted", Line(sku="A", quantity=5), entity=("product", 1))
+    emit(connection, "stock.counted", line, entity=("product", 1))
     emit(connection, "stock.counted", line, entity=("product", 1), version=3)
     emit(connection, "stock.counted", line.model_dump(), entity=("product", 1))
     emit(connection, "stock.counted", UndeclaredLine(**line.model_dump()), entity=("product", 1))
 
     versions = [version for (version,) in connection.execute("SELECT version FROM outbox_events ORDER BY seq")]
-    assert versions == [2, 3, 1, 1]
+    assert versions == [1, 2, 3, 1, 2]
 
 
 def test_pydantic_model_is_serialised_to_match_schema(connection: Connection) -> None:

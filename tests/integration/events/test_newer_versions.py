@@ -13,7 +13,7 @@ from uuid import UUID
 import httpx2
 import pytest
 
-from outbox_mail import emit
+from outbox_mail import emit, get_event_statuses
 from outbox_mail.events import ApiEvent, upcast
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.destinations.registry import build_destination
@@ -86,7 +86,7 @@ def send_cents_as_euros(event: ApiEvent, client: httpx2.Client) -> None:
 
 
 def run(*, requests: int, **arguments: Any) -> ApiFunctionResult:
-    defaults = {"type": TYPE, "version": 3, "data": {"total": 1200}, "upcasts": WAITING}
+    defaults = {"type": TYPE, "version": 3, "data": {"total": 1200}, "upcasts": RELEASED}
     responses = [httpx2.Response(200, json={})] * requests
     return run_api_function(send_euros, entity=("order", 1), responses=responses, **(defaults | arguments))
 
@@ -98,7 +98,7 @@ def emit_order(worker: Worker, number: int, *, version: int, **data: Any) -> UUI
 
 
 def test_newer_event_waits_without_using_an_attempt(worker: Worker, build, bodies) -> None:
-    worker.destinations["erp"] = build(send_euros, upcasts=WAITING)
+    worker.destinations["erp"] = build(send_euros, upcasts=RELEASED)
     event = emit_order(worker, 1, version=3, total=1200)
 
     for number in range(2, 12):
@@ -112,12 +112,12 @@ def test_newer_event_waits_without_using_an_attempt(worker: Worker, build, bodie
 
 
 def test_waiting_event_is_sent_once_a_worker_knows_its_version(worker: Worker, build, bodies) -> None:
-    worker.destinations["erp"] = build(send_euros, upcasts=WAITING)
+    worker.destinations["erp"] = build(send_euros, upcasts=RELEASED)
     event = emit_order(worker, 1, version=3, total=1200)
     worker.deliver(event)
 
     upcast(TYPE, 2)(lambda data: {"total": data["total"] * 100})
-    worker.destinations["erp"] = build(send_cents_as_euros, upcasts=WAITING)
+    worker.destinations["erp"] = build(send_cents_as_euros, upcasts=RELEASED)
     worker.deliver(event)
 
     assert worker.fetch(event)["status"] == "SENT"
@@ -125,7 +125,7 @@ def test_waiting_event_is_sent_once_a_worker_knows_its_version(worker: Worker, b
 
 
 def test_newer_events_do_not_stop_other_entities(worker: Worker, build) -> None:
-    worker.destinations["erp"] = build(send_euros, upcasts=WAITING)
+    worker.destinations["erp"] = build(send_euros, upcasts=RELEASED)
     for number in range(10):
         worker.deliver(emit_order(worker, number, version=3, total=1200))
     assert worker.connection.execute("SELECT kind FROM outbox_event_holds").fetchall() == []
@@ -137,7 +137,7 @@ def test_newer_events_do_not_stop_other_entities(worker: Worker, build) -> None:
 
 
 def test_status_reports_the_wait_and_its_remedy(worker: Worker, build) -> None:
-    worker.destinations["erp"] = build(send_euros, upcasts=WAITING)
+    worker.destinations["erp"] = build(send_euros, upcasts=RELEASED)
     worker.deliver(emit_order(worker, 1, version=3, total=1200))
 
     output = " ".join(worker.run("status").out.split())
@@ -146,24 +146,29 @@ def test_status_reports_the_wait_and_its_remedy(worker: Worker, build) -> None:
     assert "@upcast" in output
 
 
-def test_additive_version_is_sent_if_only_another_module_opts_in(worker: Worker, build, bodies) -> None:
-    build(send_euros, upcasts=WAITING)
-    worker.destinations["erp"] = build(send_euros, upcasts=RELEASED)
+def test_function_without_upcasters_waits_and_holds_up_only_that_entity(worker: Worker, build, bodies) -> None:
+    worker.destinations["erp"] = build(send_euros)
+    newer = emit_order(worker, 1, version=2, total=1200)
+    later, other = emit_order(worker, 1, version=1, total=13), emit_order(worker, 2, version=1, total=14)
 
-    worker.deliver(emit_order(worker, 1, version=3, total=12, note="Gift"))
+    for event in (newer, later, other):
+        worker.deliver(event)
 
-    assert bodies == [{"euros": 12}]
+    assert bodies == [{"euros": 14}]
+    [status] = get_event_statuses(worker.connection, ids=[newer])
+    assert (status.state, status.error_code) == ("waiting", "event_version")
+    assert "schema version" in " ".join(worker.run("status").out.split())
 
 
-def test_unknown_version_is_logged_once(build, caplog: pytest.LogCaptureFixture) -> None:
-    destination = build(send_euros, upcasts=RELEASED)
+def test_webhook_gets_a_newer_event_if_only_another_module_opts_in(server, bodies) -> None:
+    import_module(WAITING)
+    table = {"url": server.url, "upcasts": RELEASED, "secrets": [], "allow": ["127.0.0.1"]}
+    destination = build_destination("erp", table, {})
 
-    for type_, version in [(TYPE, 2), (TYPE, 3), (TYPE, 3), (TYPE, 4), ("order.paid", 1), ("order.paid", 3)]:
-        deliver(destination, type=type_, version=version, data='{"total": 12}')
+    deliver(destination, type=TYPE, version=3, data='{"total": 12}')
+    destination.close()
 
-    warnings = [record for record in caplog.records if record.message == "unknown_event_version_sent"]
-    assert [(record.type, record.version) for record in warnings] == [(TYPE, 3), (TYPE, 4), ("order.paid", 3)]
-    assert f"wait_for_unknown_versions(__name__) in {RELEASED}" in warnings[0].reason
+    assert len(bodies) == 1
 
 
 @pytest.mark.parametrize(
@@ -183,7 +188,7 @@ def test_newer_event_is_kept_from_a_webhook_or_broker(server, scheme: str, keys:
 def test_preview_shows_no_request_for_a_newer_event(build) -> None:
     event = replace(build_sample_event('{"total": 1200}'), type=TYPE, version=3)
 
-    assert preview_requests(build(send_euros, upcasts=WAITING), event, []).requests == []
+    assert preview_requests(build(send_euros, upcasts=RELEASED), event, []).requests == []
 
 
 def test_type_without_upcasters_waits_above_version_1() -> None:
@@ -194,9 +199,9 @@ def test_type_without_upcasters_is_sent_in_version_1() -> None:
     assert run(requests=1, type="order.paid", version=1).outcome == "sent"
 
 
-@pytest.mark.parametrize("upcasts", [RELEASED, None])
-def test_newer_event_is_sent_without_the_call(upcasts: str | None) -> None:
-    assert run(requests=1, upcasts=upcasts).outcome == "sent"
+@pytest.mark.parametrize("upcasts", [WAITING, RELEASED, None])
+def test_run_api_function_makes_a_newer_event_wait(upcasts: str | None) -> None:
+    assert run(requests=0, upcasts=upcasts).outcome == "wait"
 
 
 def test_at_most_once_event_waits_too() -> None:

@@ -46,6 +46,7 @@ from outbox_mail.events.destinations.base import DestinationCapabilities
 from outbox_mail.events.destinations.http_config import read_http_config
 from outbox_mail.events.destinations.http_secrets import find_environment_secrets, mask_credentials
 from outbox_mail.events.destinations.http_statuses import summarize_response
+from outbox_mail.events.destinations.upcasting import require_declared_version
 from outbox_mail.events.event import OutgoingEvent, SyncOutcome
 from outbox_mail.events.remote_ids import DELETED, MAX_REMOTE_ID_LENGTH
 from outbox_mail.outbox.db.application_database import release_application_connections
@@ -94,6 +95,7 @@ class ApiDestination:
 
     def send(self, event: OutgoingEvent, deadline: Deadline) -> SendResult:
         """Call the function with the event. Raises ``ProviderError`` unless it returns a remote id or None."""
+        require_declared_version(event)
         deadline.check_remaining("before the function was called")
         transport = self.session.create_transport(deadline) if self.session else None
         if transport and event.check_remote_ids:
