@@ -222,7 +222,7 @@ GRANT UPDATE (about) ON outbox_journal TO outbox_relay;
 GRANT SELECT ON outbox_minutes, outbox_alembic_version TO outbox_relay;
 GRANT SELECT (channel, provider, has_own_url) ON outbox_provider_records TO outbox_relay;
 GRANT SELECT, INSERT ON outbox_event_routes TO outbox_relay;
-GRANT UPDATE (retired_at, backfill_cursor) ON outbox_event_routes TO outbox_relay;
+GRANT UPDATE (retired_at, backfill_cursor, catch_up_position) ON outbox_event_routes TO outbox_relay;
 GRANT SELECT (id, provider, kind, received_at) ON email_feedback TO outbox_relay;
 GRANT SELECT (reason, created_at) ON email_suppressions TO outbox_relay;
 

@@ -861,6 +861,8 @@ CREATE TABLE outbox_event_routes (
   registered_at TIMESTAMP WITH TIME ZONE DEFAULT now() NOT NULL,
   -- When the route was retired; NULL while it is active
   retired_at TIMESTAMP WITH TIME ZONE,
+  -- The last event that a new route has caught up on; NULL once it has finished
+  catch_up_position BIGINT,
   PRIMARY KEY (destination, fingerprint)
 );
 
@@ -919,7 +921,10 @@ CREATE INDEX outbox_events_routed ON outbox_events (routed_at)
   WHERE routed_at IS NOT NULL;
 -- Lets priorities and accounts take turns when events are routed, without reading past a backlog.
 CREATE INDEX outbox_events_turns ON outbox_events (priority, COALESCE(account, ''::text), position)
-  WHERE routed_at IS NULL;
+  WHERE (routed_at IS NULL) IS TRUE;
+-- A new subscription finds the types that are new, and their events.
+CREATE INDEX outbox_events_type ON outbox_events (type, position)
+  WHERE (routed_at IS NULL) IS FALSE;
 CREATE INDEX outbox_events_unrouted ON outbox_events (position)
   WHERE routed_at IS NULL;
 

@@ -1,4 +1,4 @@
-"""Let accounts and priorities take turns when events are routed
+"""Let accounts and priorities take turns in routing, and let new subscriptions catch up
 
 Revision: 0026, after 0025
 """
@@ -13,10 +13,13 @@ down_revision = "0025"
 branch_labels = None
 depends_on = None
 
-INDEX = "(priority, COALESCE(account, ''::text), position) WHERE routed_at IS NULL"
+INDEXES = {
+    "outbox_events_type": "(type, position) WHERE (routed_at IS NULL) IS FALSE",
+    "outbox_events_turns": "(priority, COALESCE(account, ''::text), position) WHERE (routed_at IS NULL) IS TRUE",
+}
 
 # Each column is granted to the roles that have a privilege on another column of its table, as in revision 0025.
-ADD_FLAG = """\
+ADD_COLUMN = """\
 DO $$
 DECLARE
     command text;
@@ -37,7 +40,7 @@ BEGIN
         EXECUTE command;
     END LOOP;
 END $$"""
-FLAGS = [
+COLUMNS = [
     *(
         {
             "table": table,
@@ -61,6 +64,13 @@ FLAGS = [
         "definition": "boolean",
         "comment": "Whether the latest failure was at a URL from the settings of an account; NULL if unknown",
         "like": "('state', 'SELECT')",
+    },
+    {
+        "table": "outbox_event_routes",
+        "column": "catch_up_position",
+        "definition": "bigint",
+        "comment": "The last event that a new route has caught up on; NULL once it has finished",
+        "like": "('backfill_cursor', 'UPDATE')",
     },
 ]
 
@@ -125,16 +135,18 @@ def lock_tables(*tables: str) -> None:
 def upgrade() -> None:
     """Apply the migration. No table is rewritten, and the processes and roles of revision 0023 keep running."""
     add_index = run_path(str(Path(__file__).with_name("0021_index_lanes_and_waits.py")))["ADD_INDEX"]
-    op.execute(add_index.format(table="outbox_events", name="outbox_events_turns", definition=INDEX))
+    for name, definition in INDEXES.items():
+        op.execute(add_index.format(table="outbox_events", name=name, definition=definition))
     # Revision 0027 locks email_messages, usually in the same transaction.
-    lock_tables("email_messages", *(flag["table"] for flag in FLAGS))
-    for flag in FLAGS:
-        op.execute(ADD_FLAG.format(**flag))
+    lock_tables("email_messages", *(each["table"] for each in COLUMNS))
+    for each in COLUMNS:
+        op.execute(ADD_COLUMN.format(**each))
     op.execute(GRANT_COLUMNS)
 
 
 def downgrade() -> None:
     """Revert the migration."""
-    for flag in FLAGS:
-        op.drop_column(flag["table"], flag["column"])
-    op.drop_index("outbox_events_turns", if_exists=True)
+    for each in COLUMNS:
+        op.drop_column(each["table"], each["column"])
+    for name in INDEXES:
+        op.drop_index(name, if_exists=True)

@@ -1,6 +1,6 @@
 """Creates a delivery row for each destination that subscribes to a newly emitted event.
 
-Routing and backfills take the same advisory lock, so that two relays cannot create an entity's deliveries out of order.
+Routing, catch-ups and backfills take one advisory lock, so that relays create an entity's deliveries in order.
 """
 
 from collections.abc import Mapping, Sequence
@@ -11,6 +11,7 @@ from psycopg.types.json import Jsonb
 
 from outbox_mail.constants import Priority
 from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, to_like_pattern
+from outbox_mail.events.new_subscriptions import advance_catch_up, list_catch_ups
 from outbox_mail.events.ordering.replacement import HAS_REPLACEMENTS_SQL, ReplacementSweep, replace_deliveries
 from outbox_mail.events.routes import (
     GAP_PREFIX,
@@ -20,6 +21,7 @@ from outbox_mail.events.routes import (
     list_routes,
     merge_routes,
 )
+from outbox_mail.events.routing_turns import RoutingTurns
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql
 from outbox_mail.outbox.holds.kinds import IS_THROTTLE
@@ -30,7 +32,7 @@ if TYPE_CHECKING:
     from outbox_mail.events.destinations.config import DestinationConfig
 
 BATCH_SIZE: Final = 500
-"""The maximum number of events routed per batch, so that event routing does not delay email."""
+"""The number of oldest events in a full batch. It is small, so that event routing does not delay email."""
 
 
 def build_delivery_id_sql(event: str) -> str:
@@ -84,7 +86,7 @@ _IS_SUBSCRIBED: Final = build_is_subscribed_sql("b", "string_to_array(d.patterns
 # Unlike a poll, this query has no floor (see relay/floors.py), because skipping an event that commits late could
 # reorder its entity's events. During a long transaction, it therefore reads a dead entry for every event routed since.
 _FIND_WORK: Final = f"""
-    SELECT array_agg(e.position)::text, array_agg(DISTINCT e.type), {HAS_REPLACEMENTS_SQL}
+    SELECT array_agg(e.position), array_agg(DISTINCT e.type), {HAS_REPLACEMENTS_SQL}
     FROM (SELECT position, type FROM outbox_events
         WHERE routed_at IS NULL ORDER BY position LIMIT %s) e"""
 
@@ -93,37 +95,67 @@ _REPLACEMENT_IDS: Final = """ARRAY(
     SELECT i.id FROM inserted i WHERE i.event_id = ANY (ARRAY(
         SELECT b.id FROM batch b WHERE b.replaced_types <> '{}' OR b.retried_types <> '{}')))"""
 
+_ROUTED_COLUMNS: Final = """
+    e.id, e.position, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context, e.created_at,
+    e.related_entities IS NOT NULL AS has_related_entities, e.replaced_types, e.retried_types, e.account"""
+
+_INSERT_DELIVERIES: Final = f"""
+    INSERT INTO outbox_event_deliveries (id, event_id, destination, type, priority, entity_type, entity_id,
+        ordering_key, ordering_seq, trace_context, blocks, created_at, due_at, hold_id, has_related_entities,
+        account)
+    SELECT {build_delivery_id_sql("b")}, b.id, d.name, b.type, b.priority, b.entity_type, b.entity_id,
+        {build_ordering_key_sql("d.name", "b")}, b.seq, b.trace_context, d.blocks,
+        greatest('2000-01-01', least(b.created_at, now())), least(b.created_at, now()), d.hold_id,
+        b.has_related_entities, b.account
+    FROM batch b JOIN wanted d ON {_IS_SUBSCRIBED}
+    WHERE d.seq IS NULL OR (b.entity_type, b.entity_id, b.seq) <= (d.entity_type, d.entity_id, d.seq)
+    ORDER BY b.position
+    ON CONFLICT (event_id, destination) DO NOTHING RETURNING id, event_id"""
+
 # This statement must not fail on any event's content, because that would block all later events.
 # It routes nothing if the routes have changed, because a new one must not miss events that were emitted after it.
 _ROUTE: Final = f"""
     WITH wanted AS MATERIALIZED ({_SUBSCRIPTIONS}),
     routes AS MATERIALIZED (SELECT {ROUTES_CHECKSUM_SQL} = %(checksum)s AS are_current),
     batch AS MATERIALIZED (
-        SELECT e.id, e.position, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context, e.created_at,
-            e.related_entities IS NOT NULL AS has_related_entities, e.replaced_types, e.retried_types, e.account
-        FROM outbox_events e
+        SELECT {_ROUTED_COLUMNS} FROM outbox_events e
         WHERE e.routed_at IS NULL AND e.position = ANY (%(positions)s::bigint[]) AND (SELECT are_current FROM routes)
         ORDER BY e.position LIMIT %(limit)s),
-    inserted AS (
-        INSERT INTO outbox_event_deliveries (id, event_id, destination, type, priority, entity_type, entity_id,
-            ordering_key, ordering_seq, trace_context, blocks, created_at, due_at, hold_id, has_related_entities,
-            account)
-        SELECT {build_delivery_id_sql("b")}, b.id, d.name, b.type, b.priority, b.entity_type, b.entity_id,
-            {build_ordering_key_sql("d.name", "b")}, b.seq, b.trace_context, d.blocks,
-            greatest('2000-01-01', least(b.created_at, now())), least(b.created_at, now()), d.hold_id,
-            b.has_related_entities, b.account
-        FROM batch b JOIN wanted d ON {_IS_SUBSCRIBED}
-        WHERE d.seq IS NULL OR (b.entity_type, b.entity_id, b.seq) <= (d.entity_type, d.entity_id, d.seq)
-        ORDER BY b.position
-        ON CONFLICT (event_id, destination) DO NOTHING RETURNING id, event_id),
+    inserted AS ({_INSERT_DELIVERIES}),
     routed AS (
         UPDATE outbox_events e SET routed_at = statement_timestamp()
         WHERE e.id = ANY (ARRAY(SELECT b.id FROM batch b)) RETURNING 1)
     SELECT count(*), {_REPLACEMENT_IDS}, (SELECT are_current FROM routes) FROM routed"""
 
-# The relay's role cannot read event data, so it finds erased events in the audit log. Events from before a gap are
-# excluded by time, because retention may have removed their deliveries. Deliveries that were cancelled during the gap
-# become blocking: only an operator can decide whether later events make sense without them.
+# An event that is older than one of its entity's deliveries is left out, because it would arrive out of order.
+# The relay's role cannot read event data, so this statement and the next find erased events in the audit log.
+_CATCH_UP: Final = f"""
+    WITH wanted AS MATERIALIZED ({_SUBSCRIPTIONS}),
+    missed AS MATERIALIZED (
+        SELECT e.* FROM unnest(%(types)s::text[]) t (type) CROSS JOIN LATERAL (
+            SELECT {_ROUTED_COLUMNS} FROM outbox_events e
+            WHERE (e.routed_at IS NULL) IS FALSE AND e.type = t.type AND e.position > %(position)s
+            ORDER BY e.position LIMIT %(limit)s) e
+        ORDER BY e.position LIMIT %(limit)s),
+    overtaken AS MATERIALIZED (
+        SELECT unnest(m.ids[:width_bucket(latest.seq, m.seqs)]) AS id
+        FROM (SELECT entity_type, entity_id, array_agg(id ORDER BY seq) AS ids, array_agg(seq ORDER BY seq) AS seqs
+            FROM missed GROUP BY entity_type, entity_id) m
+        CROSS JOIN wanted d CROSS JOIN LATERAL (
+            SELECT e.seq FROM outbox_events e CROSS JOIN LATERAL (
+                SELECT FROM outbox_event_deliveries c WHERE c.event_id = e.id AND c.destination = d.name LIMIT 1) c
+            WHERE (e.entity_type, e.entity_id) = (m.entity_type, m.entity_id) AND e.seq > m.seqs[1]
+            ORDER BY e.seq DESC LIMIT 1) latest),
+    erased AS (
+        SELECT unnest(j.message_ids) AS id FROM outbox_journal j
+        WHERE j.action = 'forget' AND j.message_ids && ARRAY(SELECT m.id FROM missed m)),
+    batch AS MATERIALIZED (
+        SELECT m.* FROM missed m WHERE m.id NOT IN (SELECT id FROM overtaken UNION ALL SELECT id FROM erased)),
+    inserted AS ({_INSERT_DELIVERIES})
+    SELECT count(*), max(m.position), {_REPLACEMENT_IDS} FROM missed m"""
+
+# Events from before a gap are excluded by time, because retention may have removed their deliveries. Deliveries that
+# were cancelled during the gap become blocking: only an operator can decide if later events make sense without them.
 _BACKFILL: Final = f"""
     WITH wanted AS MATERIALIZED ({_SUBSCRIPTIONS}),
     batch AS MATERIALIZED (
@@ -175,50 +207,47 @@ def route_events(
     limit: int = BATCH_SIZE,
     sweep: ReplacementSweep | None = None,
     table: RoutingTable | None = None,
+    turns: RoutingTurns | None = None,
 ) -> int:
     """Create a delivery row for each subscriber of each new event, and return the number of events processed.
 
-    Registers the given destinations, then processes up to ``limit`` events, oldest first. Returns 0 if there are no
-    active routes or another relay holds the routing lock. Superseded deliveries are replaced in the same transaction,
-    so no worker sees a replacement before it has taken its place. ``sweep`` revisits earlier replacements if it is due.
-    ``table`` keeps the routes between calls, so that they are registered and read only after a change.
+    Registers the given destinations, then processes the oldest ``limit`` events. If there are that many, ``turns`` adds
+    some later ones. Returns 0 if there are no active routes or another relay holds the routing lock. Superseded
+    deliveries are replaced in the same transaction, so no worker sees a replacement before it has taken its place.
+    ``sweep`` revisits earlier replacements if it is due. ``table`` keeps the routes between calls, so that they are
+    registered and read only after a change.
     """
     [(positions, types, has_replacements)] = connection.execute(_FIND_WORK, [limit]).fetchall()
-    sweep = sweep or ReplacementSweep()
+    sweep, table, turns = sweep or ReplacementSweep(), table or RoutingTable(), turns or RoutingTurns()
     needs_sweep = has_replacements and sweep.is_due
-    if not (types or needs_sweep):
+    if not (types or needs_sweep or table.may_have_new_routes):
         return 0
-    table = table or RoutingTable()
     was_cached = table.checksum is not None and bool(table.subscriptions)
     if not was_cached:
         table.load(connection, destinations)
     with connection.transaction():
         if not _try_acquire_routing_lock(connection):
             return 0
-        routed, replacement_ids = 0, []
+        # New events wait for a catch-up, which leaves out any event that has been overtaken.
+        if table.may_have_new_routes and _catch_up(connection, limit):
+            return limit
+        routed = 0
         if table.subscriptions and types:
-            parameters = _build_routing_parameters(table.find_candidates(types), limit)
-            parameters |= {"checksum": table.checksum, "positions": positions}
-            [(routed, replacement_ids, is_current)] = connection.execute(_ROUTE, parameters).fetchall()
-            if not is_current:
-                table.checksum = None
-        if replacement_ids:
-            replace_deliveries(connection, replacement_ids)
+            ahead = turns.choose_events(connection, positions) if len(positions) == limit else {}
+            subscriptions = table.find_candidates({*types, *ahead.values()})
+            routed = _route(connection, table, subscriptions, [*positions, *ahead])
         if needs_sweep:
             sweep.advance(connection)
+    table.may_have_new_routes = False
     if was_cached and table.checksum is None:
         # Try once more with the changed routes.
-        return route_events(connection, destinations, limit=limit, sweep=sweep, table=table)
+        return route_events(connection, destinations, limit=limit, sweep=sweep, table=table, turns=turns)
     return routed
 
 
 def route_selected_events(connection: Connection[Any], table: RoutingTable, positions: Sequence[int]) -> None:
     """Route only the events at these positions. It is for tests, in which no relay competes for them."""
-    parameters = _build_routing_parameters(table.subscriptions, len(positions))
-    parameters |= {"checksum": table.checksum, "positions": list(positions)}
-    [(_, replacement_ids, _)] = connection.execute(_ROUTE, parameters).fetchall()
-    if replacement_ids:
-        replace_deliveries(connection, replacement_ids)
+    _route(connection, table, table.subscriptions, positions)
 
 
 def create_backfill_deliveries(connection: Connection[Any], *, limit: int = BATCH_SIZE) -> bool:
@@ -239,6 +268,46 @@ def create_backfill_deliveries(connection: Connection[Any], *, limit: int = BATC
             connection.execute(_ADVANCE_CURSORS, {"cursor": cursor and Jsonb(cursor), "destination": name})
             more = more or cursor is not None
     return more
+
+
+def _route(
+    connection: Connection[Any],
+    table: RoutingTable,
+    subscriptions: Mapping[str, Subscription],
+    positions: Sequence[int],
+) -> int:
+    """Route the events at these positions and count them. If the routes have changed, only mark the table as stale."""
+    parameters = _build_routing_parameters(subscriptions, len(positions))
+    parameters |= {"checksum": table.checksum, "positions": f"{{{','.join(map(str, positions))}}}"}
+    [(routed, replacement_ids, is_current)] = connection.execute(_ROUTE, parameters).fetchall()
+    if not is_current:
+        table.checksum = None
+    if replacement_ids:
+        replace_deliveries(connection, replacement_ids)
+    return int(routed)
+
+
+def _catch_up(connection: Connection[Any], limit: int) -> bool:
+    """Create a batch of the deliveries that each new subscription has missed, and return whether more may remain."""
+    catch_ups = list_catch_ups(connection)
+    if not catch_ups:
+        return False
+    subscriptions = merge_routes(list_routes(connection))
+    finished_ids, has_more = [], False
+    for each in catch_ups:
+        if each.types and each.destination in subscriptions:
+            parameters = _build_routing_parameters({each.destination: subscriptions[each.destination]}, limit)
+            parameters |= {"types": each.types, "position": each.position}
+            [(count, position, replacement_ids)] = connection.execute(_CATCH_UP, parameters).fetchall()
+            if replacement_ids:
+                replace_deliveries(connection, replacement_ids)
+            if count == limit:
+                advance_catch_up(connection, each.route_ids, position)
+                has_more = True
+                continue
+        finished_ids += each.route_ids
+    advance_catch_up(connection, finished_ids, None)
+    return has_more
 
 
 def _try_acquire_routing_lock(connection: Connection[Any]) -> bool:

@@ -19,6 +19,7 @@ from outbox_mail.events.routes import (
     describe_late_backfills,
     retire_superseded_routes,
 )
+from outbox_mail.events.routing_turns import RoutingTurns
 from outbox_mail.outbox.status import Status
 
 _log = logging.getLogger(__name__)
@@ -79,6 +80,7 @@ class EventRouter:
         self._backfilling = False
         self._has_checked_backfills = False
         self._table = RoutingTable()
+        self._turns = RoutingTurns()
         self._windows: dict[str, Sequence[str]] = {}
         self._settled_checksum: str | None = None
         """The routes' checksum at the latest refresh, or None if their effect depends on the running processes."""
@@ -90,7 +92,7 @@ class EventRouter:
             return True
         # A refresh would change nothing, so the next event need not wait for one.
         self._refresh_at = min(time.monotonic() + _REFRESH_SECONDS, self._refreshed_at + _MAX_REFRESH_SECONDS)
-        return False
+        return self._table.may_have_new_routes
 
     def create_deliveries(self, connection: Connection[Any]) -> bool:
         """Create deliveries for one batch of new events, and return whether more events may be waiting.
@@ -102,9 +104,9 @@ class EventRouter:
             self._refreshed_at = time.monotonic()
             self._refresh_at = self._refreshed_at + _REFRESH_SECONDS
             self._sweep.is_due = True
-        routed = route_events(connection, self._destinations, sweep=self._sweep, table=self._table)
+        routed = route_events(connection, self._destinations, sweep=self._sweep, table=self._table, turns=self._turns)
         self._backfilling = self._backfilling and create_backfill_deliveries(connection)
-        return routed == BATCH_SIZE or self._backfilling
+        return routed >= BATCH_SIZE or self._backfilling
 
     def _refresh_routes(self, connection: Connection[Any]) -> None:
         table = self._table

@@ -79,8 +79,9 @@ _RECORD_GAPS: Final = f"""
 # Existing deliveries identify a destination that predates the routes table, which must not be backfilled.
 # OFFSET 0 keeps the planner from hashing all deliveries.
 _REGISTER: Final = f"""
-    INSERT INTO outbox_event_routes (destination, fingerprint, events, after_failure, maintenance, backfill_cursor)
-    SELECT n.destination, n.fingerprint, n.events, n.after_failure, n.maintenance,
+    INSERT INTO outbox_event_routes
+        (destination, fingerprint, events, after_failure, maintenance, catch_up_position, backfill_cursor)
+    SELECT n.destination, n.fingerprint, n.events, n.after_failure, n.maintenance, 0,
         CASE WHEN n.backfill
             AND NOT EXISTS (SELECT FROM outbox_event_routes r WHERE r.destination = n.destination)
             AND NOT EXISTS (SELECT FROM outbox_event_deliveries d
@@ -303,6 +304,8 @@ class RoutingTable:
         self.subscriptions: dict[str, Subscription] = {}
         self.is_settled = False
         """False if the routes must be read again even though their checksum is unchanged."""
+        self.may_have_new_routes = False
+        """True from each load until routing finds that every route has caught up."""
         self._names_by_prefix: dict[str, list[str]] = {}
         """The destinations, keyed by the text before the first wildcard of each of their patterns."""
         self._prefix_lengths: set[int] = set()
@@ -317,6 +320,7 @@ class RoutingTable:
             [[each.destination for each in routes], [each.fingerprint for each in routes]],
         ).fetchall()
         self.subscriptions = merge_routes(routes)
+        self.may_have_new_routes = bool(routes)
         # With several routes for a destination, its settings depend on which processes are running. And another process
         # may have retired a route just after this one registered it.
         active = {each.destination: each.fingerprint for each in routes}

@@ -115,12 +115,14 @@ outbox_events: Final = Table(
     ),
     CheckConstraint("seq > 0 AND version > 0", name="outbox_events_numbers_check"),
     Index("outbox_events_unrouted", "position", postgresql_where=text("routed_at IS NULL")),
+    # These two word their conditions differently, so the planner cannot swap them with the others on routed_at.
+    Index("outbox_events_type", "type", "position", postgresql_where=text("(routed_at IS NULL) IS FALSE")),
     Index(
         "outbox_events_turns",
         "priority",
         text("COALESCE(account, ''::text)"),
         "position",
-        postgresql_where=text("routed_at IS NULL"),
+        postgresql_where=text("(routed_at IS NULL) IS TRUE"),
     ),
     Index("outbox_events_routed", "routed_at", postgresql_where=text("routed_at IS NOT NULL")),
     Index("outbox_events_entity", "entity_type", "entity_id", "seq", unique=True),
@@ -178,6 +180,11 @@ outbox_event_routes: Final = Table(
     ),
     _define_timestamp_column("registered_at"),
     Column("retired_at", DateTime(timezone=True), comment="When the route was retired; NULL while it is active"),
+    Column(
+        "catch_up_position",
+        BigInteger,
+        comment="The last event that a new route has caught up on; NULL once it has finished",
+    ),
     comment="Each version of a destination's routing settings, without URLs or secrets",
 )
 

@@ -35,3 +35,8 @@ def emit_and_route(connection: Connection, type_: str = "order.placed", *, order
     EventRouter({}).create_deliveries(connection)
     rows = connection.execute("SELECT destination FROM outbox_event_deliveries WHERE event_id = %s", [id_])
     return {name for (name,) in rows}
+
+
+def age_events(connection: Connection, *, minutes: int = 11) -> None:
+    """Make the stored events older. By default, a new subscription then no longer catches up on their types."""
+    connection.execute("UPDATE outbox_events SET created_at = created_at - make_interval(mins => %s)", [minutes])

@@ -9,6 +9,7 @@ from outbox_mail.config.validation import is_slug
 from outbox_mail.errors import RefusedError, UsageError
 from outbox_mail.events.destinations.config import MAX_NAME_LENGTH, DestinationConfig
 from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, matches_any_pattern, to_like_pattern
+from outbox_mail.events.new_subscriptions import list_catch_ups
 from outbox_mail.events.outbox import EVENTS, REPLAY_TAG
 from outbox_mail.events.remote_ids import IS_NOT_DELETED_SQL, IS_PLACEHOLDER_SQL
 from outbox_mail.events.routes import HEARTBEAT_KEY, IS_RUNNING_SQL, list_routes
@@ -153,6 +154,12 @@ def require_idle_destinations(connection: Connection[Any], old: str, new: str) -
             raise RefusedError(
                 f"new: a backfill of {route.destination} is still queuing events. Keep {new} paused and a relay "
                 "running, and try again when outbox-mail events routes no longer shows the backfill"
+            )
+    for catch_up in list_catch_ups(connection):
+        if catch_up.types and catch_up.destination in {old, new}:
+            raise RefusedError(
+                f"new: {catch_up.destination} is still catching up on new event types. Keep {new} paused and a relay "
+                "running, and try again"
             )
 
 

@@ -54,7 +54,8 @@ _PREBUILT_INDEXES: Final = {
     f"COALESCE(account, ''::text), {MAILING_INDEX.lane.format(row='')}, due_at) "
     f"WHERE {MAILING_INDEX.condition.format(row='')}": "0025",
     "outbox_events_turns_ahead ON outbox_events (priority, COALESCE(account, ''::text), position) "
-    "WHERE routed_at IS NULL": "0026",
+    "WHERE (routed_at IS NULL) IS TRUE": "0026",
+    "outbox_events_type_ahead ON outbox_events (type, position) WHERE (routed_at IS NULL) IS FALSE": "0026",
 }
 """The indexes that are built concurrently before migrating, so that building them does not block writes.
 

@@ -301,7 +301,7 @@ _RELAY: Final = (
     Grant(_READ, ("outbox_minutes", VERSION_TABLE)),
     _READ_URL_OWNERS,
     Grant(_READ_INSERT, _ROUTES),
-    Grant("UPDATE", _ROUTES, ("retired_at", "backfill_cursor")),
+    Grant("UPDATE", _ROUTES, ("retired_at", "backfill_cursor", "catch_up_position")),
     # Needed for the bounce and complaint gauges.
     Grant(_READ, _FEEDBACK, ("id", "provider", "kind", "received_at")),
     Grant(_READ, _SUPPRESSIONS, ("reason", "created_at")),

@@ -5,6 +5,7 @@ import pytest
 
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.router import EventRouter
+from tests.support.event_routes import age_events
 from tests.support.event_worker import Worker, accept_order, worker
 from tests.support.logins import build_role_url
 
@@ -13,6 +14,7 @@ __all__ = ["worker"]
 
 def start_relay(worker: Worker, *, backfill: bool) -> None:
     """Run a relay whose file has the destination crm."""
+    age_events(worker.connection)
     others = worker.file.read_text().partition("crm = ")[0]
     keys = f'url = "https://crm.example/", secrets = [], events = ["order.*"], backfill = {str(backfill).lower()}'
     worker.file.write_text(f"{others}crm = {{ {keys} }}\n")

@@ -19,7 +19,7 @@ from outbox_mail.operations.holds.pause_resume import list_holds, pause
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
 from tests.support.commands import InProcessRunner
-from tests.support.event_routes import configure, emit_and_route, set_workers
+from tests.support.event_routes import age_events, configure, emit_and_route, set_workers
 from tests.support.event_worker import Worker, accept_order, worker
 from tests.support.logins import build_role_url
 
@@ -56,6 +56,7 @@ def hold(connection: Connection, value: str, scope: str = "provider", reason: st
 
 
 def deploy_new_name(connection: Connection, *, backfill: bool = False) -> None:
+    age_events(connection)
     hold(connection, "sap")
     set_workers(connection, configure("sap", backfill=backfill))
     EventRouter({}).create_deliveries(connection)
@@ -278,6 +279,7 @@ def test_changes_during_a_rename_are_noticed(
 
     set_workers(connection, ERP)
     emit_and_route(connection)
+    age_events(connection)
     hold(connection, "sap")
     set_workers(connection, SAP | CRM)
     monkeypatch.setattr(rename_destination, "lock_routing", route_then_lock)
@@ -287,6 +289,20 @@ def test_changes_during_a_rename_are_noticed(
 
     keys = [key.partition(":")[0] for key, _, _ in list_deliveries(connection)]
     assert keys == (["crm", "erp", "erp", "sap"] if old_file_returns else ["crm", "sap", "sap"])
+
+
+def test_rename_waits_for_a_catch_up_and_removes_its_copies(connection: Connection, run: InProcessRunner) -> None:
+    set_workers(connection, ERP)
+    emit_and_route(connection)
+    update(connection, "erp", SENT)
+    hold(connection, "sap")
+    set_workers(connection, SAP)
+    assert "catching up" in run(*RENAME).err
+
+    EventRouter({}).create_deliveries(connection)
+
+    assert run(*RENAME).code == 0
+    assert list_deliveries(connection) == [("sap:order:1", 1, "SENT")]
 
 
 def test_an_interrupted_rename_can_be_finished(

@@ -25,7 +25,7 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import wait_until
 from tests.support.commands import InProcessRunner
-from tests.support.event_routes import File, configure, emit_and_route, set_workers
+from tests.support.event_routes import File, age_events, configure, emit_and_route, set_workers
 from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
@@ -355,6 +355,7 @@ def test_a_replay_warns_if_it_would_reorder(connection: Connection, run: InProce
     set_workers(connection, ERP)
     emit_and_route(connection, order=1)
     emit_and_route(connection, order=2)
+    age_events(connection)
     set_workers(connection, ERP | CRM)
     emit_and_route(connection, "order.cancelled", order=1)
     assert replay("--dry-run") == 0
