@@ -83,6 +83,7 @@ def build_sample_event(
         source="/shop",
         type=type_,
         version=2,
+        declared_version=2,
         entity=entity,
         sequence=sequence,
         occurred_at=datetime(2026, 3, 29, 0, 30, 0, 123456, UTC),

@@ -25,6 +25,7 @@ EVENT = OutgoingEvent(
     source="/shop",
     type="order.cancelled",
     version=2,
+    declared_version=2,
     entity=("order", "42"),
     sequence=3,
     occurred_at=datetime(2026, 1, 31, 12, tzinfo=UTC),
