@@ -93,15 +93,21 @@ class ErasureResult:
 
 
 def pause_account(
-    account: Account | str, *, reason: str, by: str = _APPLICATION, database_url: str | None = None
+    account: Account | str,
+    *,
+    reason: str,
+    allow_high_priority: bool = False,
+    by: str = _APPLICATION,
+    database_url: str | None = None,
 ) -> None:
     """Pause an account's emails and events until it is resumed. Sends in progress finish.
 
-    This commits on its own connection. Pausing a paused account does nothing.
+    This commits on its own connection. Pausing a paused account again never lets more messages through.
 
     Args:
         account: The account or its id.
         reason: The reason for the audit log. Statuses do not show it.
+        allow_high_priority: Whether high-priority messages, such as password resets, are still sent.
         by: The actor for the audit log.
         database_url: The URL to connect to. The default is ``OUTBOX_MAIL_DATABASE_URL``, or else Django's database.
 
@@ -110,7 +116,7 @@ def pause_account(
     """
     name, audit = validate_account(account), _validate_audit_fields(by, reason)
     with _connect(database_url, "pause accounts", "outbox_console") as connection:
-        pause_both_channels(connection, name, **audit)
+        pause_both_channels(connection, name, allow_high_priority=allow_high_priority, **audit)
 
 
 def resume_account(

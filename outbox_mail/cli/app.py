@@ -22,6 +22,7 @@ from outbox_mail.cli.commands import (
     person,
     preview,
     providers,
+    restored,
     send_test,
     services,
     show,
@@ -75,6 +76,7 @@ message_actions.add_commands(app, "mail")
 app.command()(erase.erase)
 app.command()(pause.pause)
 app.command()(pause.resume)
+app.command()(restored.restored)
 app.command()(development.init)
 app.command()(development.dev)
 app.command()(history.history)

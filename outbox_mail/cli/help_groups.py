@@ -15,7 +15,7 @@ _PYDANTIC_PREFIX: Final = "Value error, "
 SECTIONS: Final = {
     "Development": ("init", "dev"),
     "Monitoring": ("status", "list", "show", "read", "download", "history", "providers", "doctor", "health"),
-    "Delivery": ("retry", "resend", *_ACTIONS, "pause", "resume", "suppressions", "events"),
+    "Delivery": ("retry", "resend", *_ACTIONS, "pause", "resume", "restored", "suppressions", "events"),
     "Templates": ("templates", "preview", "send-test"),
     "Personal data": ("person", "erase", "encrypt"),
     "Services": ("run", "relay", "worker", "beat", "flower", "console", "api", "feedback"),

@@ -20,9 +20,8 @@ from outbox_mail.operations.accounts.status import AccountStatus, Wait, read_acc
 from outbox_mail.operations.accounts.waiting import describe_provider, describe_throttle
 from outbox_mail.operations.auth.console_roles import Role
 from outbox_mail.operations.filters import validate_account_name
+from outbox_mail.operations.holds.channels import Target, describe_kept_pause, pause_target, resume_target
 from outbox_mail.operations.holds.listing import describe_hold_target
-from outbox_mail.operations.holds.other_channel import read_other_channel
-from outbox_mail.operations.holds.pause_resume import lift_hold, pause
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.records import Outbox
@@ -99,21 +98,20 @@ def _submit_action(request: PageRequest) -> Response:
     validate_account_name(name)
     outbox = parse_channel(form.get("channel", ""))
     by, reason = request.auth.user.name, form.get("reason", "")
-    subject = f"The account's {outbox.noun} delivery"
+    target = Target(HoldScope.ACCOUNT, name, outbox)
     with request.console.database.connection() as connection:
         match form.get("action"):
             case "pause":
-                pause(connection, HoldScope.ACCOUNT, name, by=by, reason=reason, outbox=outbox)
-                other = read_other_channel(connection, outbox, name)
-                notice = Notice(f"{subject} is paused until it is resumed. {other.after_pause}.")
+                holds = pause_target(connection, target, by=by, reason=reason)
+                nouns = " and ".join(each.noun for each in holds)
+                text = f"The account's {nouns} delivery is paused until it is resumed."
+                notice = Notice(text + describe_kept_pause(target, holds))
             case "resume":
-                lifted = lift_hold(
-                    connection, HoldScope.ACCOUNT, name, by=by, reason=reason, kind=HoldKind.PAUSE, outbox=outbox
+                results = resume_target(connection, target, by=by, reason=reason, kind=HoldKind.PAUSE)
+                text = " ".join(
+                    f"The account's {each.noun} delivery {results[each].describe(each)}" for each in results
                 )
-                text = f"{subject} {lifted.describe(outbox)}"
-                if note := read_other_channel(connection, outbox, name).after_resume:
-                    text += f" {note}."
-                notice = Notice(text, is_warning=lifted.still_held)
+                notice = Notice(text, is_warning=any(each.still_held for each in results.values()))
             case "retry":
                 deadline_seconds = request.console.settings.send_deadline_seconds
                 result = retry_account(

@@ -26,8 +26,16 @@ from outbox_mail.operations.close_matches import explain_unknown_name, format_un
 from outbox_mail.operations.filters import validate_text
 from outbox_mail.operations.formatting import DISPLAY_TIMEZONE, format_time_with_zone
 from outbox_mail.operations.holds import pause_resume
+from outbox_mail.operations.holds.channels import (
+    Target,
+    change_target,
+    describe_kept_pause,
+    describe_resumes,
+    find_channel_of_name,
+    pause_target,
+    resume_target,
+)
 from outbox_mail.operations.holds.listing import list_shared_holds
-from outbox_mail.operations.holds.other_channel import CHANNEL_WIDE_SCOPES, read_other_channel
 from outbox_mail.operations.holds.recurrence import format_long_maintenance_warning
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.action_registry import format_rows
@@ -39,14 +47,13 @@ from outbox_mail.outbox.records import Outbox
 
 _ALL_EVENTS: Final = "all_events"
 _ACCOUNT_EVENTS: Final = "account_events"
-_EVENT_CHOICES: Final = {HoldScope.ALL: _ALL_EVENTS, HoldScope.ACCOUNT: _ACCOUNT_EVENTS}
 SCOPES: Final = {
-    HoldScope.ALL: "all email",
+    HoldScope.ALL: "all email and events",
     HoldScope.TEMPLATE: "one template",
     HoldScope.PROVIDER: "one provider",
     HoldScope.TAG: "one email tag",
     HoldScope.ORDERING_KEY: "one email ordering key",
-    HoldScope.ACCOUNT: "the email of one account",
+    HoldScope.ACCOUNT: "one account",
     _ALL_EVENTS: "all events",
     HoldScope.DESTINATION: "one event destination",
     _ACCOUNT_EVENTS: "the events of one account",
@@ -174,6 +181,8 @@ def _submit_pause(request: PageRequest) -> Response:
     zone, repeat = (form.get(name, "").strip() for name in ("zone", "repeat"))
     configured = list_channel_names(request, outbox).get(scope, ())
     with request.console.database.connection() as connection:
+        target = Target(scope, value, outbox)
+        outbox = find_channel_of_name(connection, target)
         if "force" not in form:
             pause_resume.validate_pause_target(scope, value, outbox)
             if scope == HoldScope.ORDERING_KEY and not find_owner(value):
@@ -182,28 +191,22 @@ def _submit_pause(request: PageRequest) -> Response:
                 raise UsageError(
                     "name", "nothing was paused", f"{explanation} To use the name as typed, tick the box below"
                 )
-        hold = pause_resume.pause(
+        holds = pause_target(
             connection,
-            scope,
-            value,
+            target,
             by=request.auth.user.name,
             reason=form.get("reason", ""),
             starts=_parse_datetime("from", form.get("from", ""), zone),
             until=_parse_datetime("until", form.get("until", ""), zone),
             repeat=f"{repeat} {zone}".strip() if repeat else None,
-            outbox=outbox,
         )
+        hold = next(iter(holds.values()))
         warnings = describe_unknown_names(request, connection, outbox, [(scope, hold.value)])
         is_unknown = bool(warnings)
-        if scope in CHANNEL_WIDE_SCOPES:
-            other = read_other_channel(connection, outbox, value)
-            choice = SCOPES[_EVENT_CHOICES[scope] if other.outbox.has_destinations else scope]
-            note = f"{other.after_pause}." + ("" if other.is_paused else f" To pause them, choose “{choice}”.")
-            warnings = f"{note} {warnings}"
     begins = f"is paused from {format_time_with_zone(hold.starts_at)}" if hold.starts_at else "is paused"
     ends = f" until {format_time_with_zone(hold.until)}" if hold.until else " until it is resumed"
     again = f", repeating {hold.repeats}" if hold.repeats else ""
-    notice = f"{_format_hold_target(scope, hold.value, outbox)} {begins}{ends}{again}."
+    notice = f"{_capitalise(target.describe(holds))} {begins}{ends}{again}.{describe_kept_pause(target, holds)}"
     notice += f"{format_long_maintenance_warning(hold.repeats, hold.until)} {warnings}"
     return request.redirect("/holds", Notice(notice.strip(), is_warning=is_unknown))
 
@@ -217,20 +220,18 @@ def _submit_hold_change(request: PageRequest) -> Response:
             "repeat", "a recurring schedule cannot be changed", "Cancel the maintenance window, then schedule a new one"
         )
     with request.console.database.connection() as connection:
-        hold = pause_resume.change_hold(
+        target = Target(scope, _read_value(request, scope, outbox), outbox)
+        holds = change_target(
             connection,
-            scope,
-            _read_value(request, scope, outbox),
+            target,
             by=request.auth.user.name,
             reason=form.get("reason", ""),
             until=_parse_datetime("until", form.get("until", ""), form.get("zone", "")),
             starts_at=_parse_datetime("from", form.get("from", ""), form.get("zone", "")),
-            outbox=outbox,
         )
+    hold = next(iter(holds.values()))
     ends = f"until {format_time_with_zone(hold.until)}" if hold.until else "until it is resumed"
-    return request.redirect(
-        "/holds", f"{_format_hold_target(scope, hold.value, outbox)} is paused {ends}: {hold.reason}."
-    )
+    return request.redirect("/holds", f"{_capitalise(target.describe(holds))} is paused {ends}: {hold.reason}.")
 
 
 def _submit_resume(request: PageRequest) -> Response:
@@ -256,21 +257,19 @@ def _submit_resume(request: PageRequest) -> Response:
             value = only.value
         # Unlike one hold, a kind also covers the circuit breakers of the provider's accounts.
         is_breaker = only is not None and only.kind == HoldKind.BREAKER
-        lifted = pause_resume.lift_hold(
-            connection,
-            scope,
-            value,
-            by=request.auth.user.name,
-            reason=form.get("reason", ""),
-            kind=HoldKind.BREAKER if is_breaker else None,
-            only=None if is_breaker else only,
-            outbox=outbox,
-        )
-        note = read_other_channel(connection, outbox, value).after_resume if scope in CHANNEL_WIDE_SCOPES else ""
-    notice = f"{_format_hold_target(scope, value, outbox)} {lifted.describe(outbox)}"
-    if note:
-        notice += f" {note}."
-    return request.redirect("/holds", Notice(notice, is_warning=lifted.still_held))
+        target, by, reason = Target(scope, value, outbox), request.auth.user.name, form.get("reason", "")
+        if len(target.channels) > 1 and not is_breaker:
+            starts_at = only.starts_at if only and not only.active else None
+            kind = only.kind if only else None
+            results = resume_target(connection, target, by=by, reason=reason, starts_at=starts_at, kind=kind)
+        else:
+            kind, only = (HoldKind.BREAKER, None) if is_breaker else (None, only)
+            lifted = pause_resume.lift_hold(
+                connection, scope, value, by=by, reason=reason, kind=kind, only=only, outbox=outbox
+            )
+            results = {outbox: lifted}
+    notice = " ".join(map(_capitalise, describe_resumes(target, results)))
+    return request.redirect("/holds", Notice(notice, is_warning=any(each.still_held for each in results.values())))
 
 
 def _submit_retry(request: PageRequest) -> Response:
@@ -293,9 +292,8 @@ def _submit_retry(request: PageRequest) -> Response:
     return request.redirect("/holds", Notice(notice, is_warning=lifted.still_held))
 
 
-def _format_hold_target(scope: str, value: str, outbox: Outbox) -> str:
-    target = pause_resume.describe_hold_target(scope, value, outbox)
-    return target[0].upper() + target[1:]
+def _capitalise(text: str) -> str:
+    return text[0].upper() + text[1:]
 
 
 def _parse_scope(scope: str) -> tuple[HoldScope, Outbox]:

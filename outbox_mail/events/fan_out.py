@@ -97,16 +97,18 @@ _REPLACEMENT_IDS: Final = """ARRAY(
 
 _ROUTED_COLUMNS: Final = """
     e.id, e.position, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context, e.created_at,
-    e.related_entities IS NOT NULL AS has_related_entities, e.replaced_types, e.retried_types, e.account"""
+    e.related_entities IS NOT NULL AS has_related_entities, e.replaced_types, e.retried_types, e.account,
+    (e.may_be_duplicate IS TRUE)::int AS claims"""
 
+# An event from a restored backup starts with a claim, which stands for the call that may have been made.
 _INSERT_DELIVERIES: Final = f"""
     INSERT INTO outbox_event_deliveries (id, event_id, destination, type, priority, entity_type, entity_id,
         ordering_key, ordering_seq, trace_context, blocks, created_at, due_at, hold_id, has_related_entities,
-        account)
+        account, claims)
     SELECT {build_delivery_id_sql("b")}, b.id, d.name, b.type, b.priority, b.entity_type, b.entity_id,
         {build_ordering_key_sql("d.name", "b")}, b.seq, b.trace_context, d.blocks,
         greatest('2000-01-01', least(b.created_at, now())), least(b.created_at, now()), d.hold_id,
-        b.has_related_entities, b.account
+        b.has_related_entities, b.account, b.claims
     FROM batch b JOIN wanted d ON {_IS_SUBSCRIBED}
     WHERE d.seq IS NULL OR (b.entity_type, b.entity_id, b.seq) <= (d.entity_type, d.entity_id, d.seq)
     ORDER BY b.position

@@ -24,7 +24,7 @@ from outbox_mail.sync.source import Source
 from outbox_mail.sync.state import SyncState
 from outbox_mail.sync.store import Store
 
-_REJECTION_STATUSES: Final = frozenset({400, 413, 422})
+_REJECTION_STATUSES: Final = frozenset({400, 413, 422, 423})
 _OUTAGE_STATUSES: Final = frozenset({401, 429, 503})
 _MAX_REJECTION_CHARS: Final = 500
 

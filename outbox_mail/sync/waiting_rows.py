@@ -24,7 +24,7 @@ WAITING_ROWS_SQL: Final = f"""
     SELECT m.entity_id FROM (
         SELECT m.* FROM (
             SELECT id, event_id, destination, type, account, entity_type, entity_id, ordering_key, tags, status,
-                hold_id, due_at, attempt_count, error_code
+                hold_id, due_at, attempt_count, error_code, priority
             FROM outbox_event_deliveries
             WHERE destination = %(destination)s AND status <> 'FAILED' AND sent_at IS NULL AND created_at >= (
                 SELECT own.created_at FROM outbox_event_deliveries own

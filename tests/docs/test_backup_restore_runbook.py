@@ -14,7 +14,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox import transitions
 from tests.support.deployment import Deployment
 from tests.support.event_receiver import Receiver
-from tests.support.restore_runbook import RestoreRunbook
+from tests.support.restore_runbook import STEPS, RestoreRunbook, list_commands
 
 ADA, BOB, EVE = "ada@lovelace.example", "bob@example.com", "eve@example.com"
 STREET = "12 Ockham Park"
@@ -83,19 +83,19 @@ def test_runbook_sends_nothing_erased_or_suppressed(deployment: Deployment, post
         shop.complete(0)
         shop.restore()
         receiver.requests.clear()
-        shop.complete(1, 3)
+        shop.complete(1)
         kept.append(shop.emit(ADA, route=False))
         to_complainer, new_to_bob = shop.enqueue(EVE), shop.enqueue(BOB)
         shop.start_services()
         deployment.wait_until(lambda: not deployment.query("SELECT FROM outbox_events WHERE routed_at IS NULL"))
-        shop.complete(5, 6, 7, 8, 10)
+        shop.complete(3, 4, 5)
         shop.wait_for_backlog()
 
     assert sorted(UUID(request.id) for request in receiver.requests["crm"]) == sorted(kept)
     assert sorted(mail.message_id[1:33] for mail in deployment.sink.accepted[2:]) == [to_bob.hex, new_to_bob.hex]
     assert deployment.query("SELECT error_code FROM email_messages WHERE id = %s", [to_complainer]) == [("suppressed",)]
     assert STREET not in shop.run_shell('pg_dump "$OLD"')
-    shop.complete(11)
+    shop.complete(6)
     assert ADA not in shop.run_shell('pg_dump "$OLD"')
 
 
@@ -125,13 +125,14 @@ def test_erasure_is_reapplied_in_every_state(deployment: Deployment, postgres: P
     shop.restore()
     kept.append(shop.emit("7", route=False))
 
-    [early] = shop.follow(5)
+    reapply_erasures, _ = list_commands(STEPS[3])
+    early = shop.run_command(reapply_erasures)
     assert early.code == 1
     assert sorted(re.findall(r"[0-9a-f-]{36}", early.err)) == sorted(map(str, in_flight))
     with shop.connect() as connection:
         for outbox in (MAIL, EVENTS):
             transitions.reap_expired_leases(connection, outbox, lease_seconds=120, max_reaps=5, limit=10)
-    shop.complete(5)
+    assert shop.run_command(reapply_erasures).code == 0
 
     assert STREET not in shop.run_shell('pg_dump "$OLD"')
     kept.append(shop.emit("9"))

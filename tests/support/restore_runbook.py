@@ -45,8 +45,6 @@ class RestoreRunbook:
     def restore(self) -> None:
         name = self.deployment.database_url.rpartition("/")[2].partition("?")[0]
         self.run_shell(f'psql "$NEW_SERVER" -c "DROP DATABASE {name} WITH (FORCE)"\n{_RESTORE}')
-        [(now,)] = self.deployment.query("SELECT now()")
-        self.values["RESTORE"] = now.isoformat()
 
     def run_shell(self, script: str) -> str:
         environment = os.environ | {

@@ -21,6 +21,7 @@ WITH
       h.probe_id,
       h.probe_at,
       h.early_probe_at,
+      h.allow_high_priority,
       h.created_at
     FROM outbox_event_holds h
     WHERE
@@ -105,6 +106,7 @@ WHERE
       -- If the failed messages may themselves be at fault, the breaker only slows the provider, and the worker
       -- decides whether this one may test it. See outbox/policy/failures.py.
       AND h.early_probe_at IS NULL
+      AND NOT (h.allow_high_priority AND m.priority = 1)
       AND CASE
         h.scope
         WHEN 'all'

@@ -11,7 +11,7 @@ WITH
   -- A hold (h) is a pause, a maintenance window, an open circuit breaker or a throttle. Read the holds once for the
   -- whole batch, leaving out those on other providers.
   batch_holds AS MATERIALIZED (
-    SELECT h.id, h.scope, h.value, h.kind, h.starts_at, h.until, h.probe_id, h.probe_at, h.early_probe_at, h.created_at
+    SELECT h.id, h.scope, h.value, h.kind, h.starts_at, h.until, h.probe_id, h.probe_at, h.early_probe_at, h.allow_high_priority, h.created_at
     FROM outbox_event_holds h
     WHERE
       CASE
@@ -460,6 +460,7 @@ WHERE
       -- If the failed messages may themselves be at fault, the breaker only slows the provider, and the worker
       -- decides whether this one may test it. See outbox/policy/failures.py.
       AND h.early_probe_at IS NULL
+      AND NOT (h.allow_high_priority AND m.priority = 1)
       AND CASE
         h.scope
         WHEN 'all'

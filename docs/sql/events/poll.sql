@@ -43,7 +43,7 @@ WITH
             WITH
               -- The holds (h) that are in effect do not depend on the message, so they are read once.
               active AS MATERIALIZED (
-                SELECT h.id, h.scope, h.value, h.kind, h.starts_at, h.until, h.probe_id, h.probe_at, h.early_probe_at
+                SELECT h.id, h.scope, h.value, h.kind, h.starts_at, h.until, h.probe_id, h.probe_at, h.early_probe_at, h.allow_high_priority
                 FROM outbox_event_holds h
                 WHERE
                   (h.kind IN ('pause', 'breaker', 'maintenance')) IS TRUE
@@ -64,6 +64,7 @@ WITH
               -- If the failed messages may themselves be at fault, the breaker only slows the provider, and the
               -- worker decides whether this one may test it. See outbox/policy/failures.py.
               AND h.early_probe_at IS NULL
+              AND NOT (h.allow_high_priority AND m.priority = 1)
               AND CASE
                 h.scope
                 WHEN 'all'
@@ -750,7 +751,7 @@ WITH
         WITH
           -- The holds (h) that are in effect do not depend on the message, so they are read once.
           active AS MATERIALIZED (
-            SELECT h.id, h.scope, h.value, h.kind, h.starts_at, h.until, h.probe_id, h.probe_at, h.early_probe_at
+            SELECT h.id, h.scope, h.value, h.kind, h.starts_at, h.until, h.probe_id, h.probe_at, h.early_probe_at, h.allow_high_priority
             FROM outbox_event_holds h
             WHERE
               (h.kind IN ('pause', 'breaker', 'maintenance')) IS TRUE
@@ -771,6 +772,7 @@ WITH
           -- If the failed messages may themselves be at fault, the breaker only slows the provider, and the worker
           -- decides whether this one may test it. See outbox/policy/failures.py.
           AND h.early_probe_at IS NULL
+          AND NOT (h.allow_high_priority AND m.priority = 1)
           AND CASE
             h.scope
             WHEN 'all'

@@ -20,6 +20,7 @@ WITH
       h.probe_id,
       h.probe_at,
       h.early_probe_at,
+      h.allow_high_priority,
       h.created_at
     FROM outbox_holds h
     WHERE
@@ -78,6 +79,7 @@ WHERE
       AND (h.kind IN ('pause', 'breaker', 'maintenance')) IS TRUE
       AND h.probe_id IS DISTINCT FROM m.id
       AND h.early_probe_at IS NULL
+      AND NOT (h.allow_high_priority AND m.priority = 1)
       AND CASE
         h.scope
         WHEN 'all'

@@ -67,7 +67,8 @@ WITH
                   h.until,
                   h.probe_id,
                   h.probe_at,
-                  h.early_probe_at
+                  h.early_probe_at,
+                  h.allow_high_priority
                 FROM outbox_holds h
                 WHERE
                   (h.kind IN ('pause', 'breaker', 'maintenance')) IS TRUE
@@ -103,6 +104,7 @@ WITH
               -- If the failed messages may themselves be at fault, the breaker only slows the provider, and the
               -- worker decides whether this one may test it. See outbox/policy/failures.py.
               AND h.early_probe_at IS NULL
+              AND NOT (h.allow_high_priority AND m.priority = 1)
               AND CASE
                 h.scope
                 WHEN 'all'
@@ -457,7 +459,8 @@ WITH
               h.until,
               h.probe_id,
               h.probe_at,
-              h.early_probe_at
+              h.early_probe_at,
+              h.allow_high_priority
             FROM outbox_holds h
             WHERE
               (h.kind IN ('pause', 'breaker', 'maintenance')) IS TRUE
@@ -493,6 +496,7 @@ WITH
           -- If the failed messages may themselves be at fault, the breaker only slows the provider, and the worker
           -- decides whether this one may test it. See outbox/policy/failures.py.
           AND h.early_probe_at IS NULL
+          AND NOT (h.allow_high_priority AND m.priority = 1)
           AND CASE
             h.scope
             WHEN 'all'

@@ -33,7 +33,7 @@ _SentIds = Annotated[
     typer.Option(
         metavar="FILE",
         help="Select only the messages that a provider or --destination has accepted. FILE has an id or a Message-ID "
-        "on each line. Emails with several recipients are left out.",
+        "in its first column. Emails with several recipients are left out.",
     ),
 ]
 

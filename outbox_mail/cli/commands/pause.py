@@ -27,8 +27,16 @@ from outbox_mail.outbox.own_names import find_owner, to_visible_name
 lazy from outbox_mail.events.outbox import EVENTS
 lazy from outbox_mail.mail.outbox import MAIL
 lazy from outbox_mail.operations.holds import pause_resume
+lazy from outbox_mail.operations.holds.channels import (
+    Target,
+    change_target,
+    describe_kept_pause,
+    describe_resumes,
+    find_channel_of_name,
+    pause_target,
+    resume_target,
+)
 lazy from outbox_mail.operations.holds.listing import Hold
-lazy from outbox_mail.operations.holds.other_channel import CHANNEL_WIDE_SCOPES, read_other_channel
 lazy from outbox_mail.operations.holds.pause_resume import resolve_hold_value, validate_pause_target
 lazy from outbox_mail.operations.holds.recurrence import format_long_maintenance_warning
 lazy from outbox_mail.operations.name_owners import find_ordering_key_owners
@@ -135,7 +143,7 @@ def pause(
     maintenance if it is scheduled or its reason begins with "maintenance". During maintenance, alerts are muted only
     for the paused provider or template.
 
-    Email and events are paused separately, even with the scope 'all' or 'account'.
+    The scopes 'all' and 'account' cover both email and events.
     """
     schedule = _Schedule(starts=starts, until=until, repeat=repeat)
     outbox = _select_outbox(scope)
@@ -163,7 +171,7 @@ def pause_events(
     maintenance if it is scheduled or its reason begins with "maintenance". During maintenance, alerts are muted only
     for the paused destination or type.
 
-    Email and events are paused separately, even with the scope 'all' or 'account'.
+    Only events are paused, even with the scope 'all' or 'account'.
     """
     schedule = _Schedule(starts=starts, until=until, repeat=repeat)
     value = _resolve_value(EVENTS, scope, value, account)
@@ -195,7 +203,7 @@ def run_pause(
     by: str | None,
     json: bool,
 ) -> None:
-    """Create or change a pause in a channel, and print the result."""
+    """Create or change a pause, and print the result."""
     starts, until, repeat = schedule
     typed_scope = scope
     scope = _resolve_hold_scope(scope)
@@ -208,55 +216,38 @@ def run_pause(
         )
     plan_starts_at = _require_absolute_time(begins_at) if change else None
     is_confirmed = False
+    target, operator = Target(scope, value, outbox), get_operator_name(by)
     with connect_database() as connection:
+        checked = find_channel_of_name(connection, target)
         if change:
             begins_at = plan_starts_at or pause_resume.get_scheduled_start(connection, scope, value, outbox)
         ends_at = parse_future_time("until", until, after=begins_at)
         if change:
-            hold = pause_resume.change_hold(
-                connection,
-                scope,
-                value,
-                by=get_operator_name(by),
-                reason=reason,
-                until=ends_at,
-                starts_at=plan_starts_at,
-                outbox=outbox,
+            holds = change_target(
+                connection, target, by=operator, reason=reason, until=ends_at, starts_at=plan_starts_at
             )
         else:
             if not force:
-                _check_target(connection, outbox, scope, value)
+                _check_target(connection, checked, scope, value)
                 if not json:
-                    is_confirmed = confirm_unknown_name(connection, scope, value, outbox)
-            hold = pause_resume.pause(
-                connection,
-                scope,
-                value,
-                by=get_operator_name(by),
-                reason=reason,
-                starts=begins_at,
-                until=ends_at,
-                repeat=repeat,
-                outbox=outbox,
+                    is_confirmed = confirm_unknown_name(connection, scope, value, checked)
+            holds = pause_target(
+                connection, target, by=operator, reason=reason, starts=begins_at, until=ends_at, repeat=repeat
             )
-        is_unknown = is_confirmed or warn_unknown_name(connection, scope, value, outbox)
-        other = read_other_channel(connection, outbox, value) if scope in CHANNEL_WIDE_SCOPES else None
+        is_unknown = is_confirmed or warn_unknown_name(connection, scope, value, checked)
+    hold = next(iter(holds.values()))
     if json:
         print_json(hold)
         return
-    target = escape_control_characters(pause_resume.describe_hold_target(scope, value, outbox))
-    line = f"{target} is paused {_format_period(hold)}."
+    line = f"{escape_control_characters(target.describe(holds))} is paused {_format_period(hold)}."
+    if not change:
+        line += describe_kept_pause(target, holds)
     line += _format_zone_note(starts, until)
     line += _format_next_day_note(until, hold) or _format_missed_start_note(starts, until, hold)
     line += format_long_maintenance_warning(hold.repeats, hold.until)
     if is_unknown:
         line += f" To undo: {format_command(outbox, 'resume')} {typed_scope} {_format_value_arguments(value)}"
     create_console().print(line, soft_wrap=True)
-    if other:
-        note = f"{other.after_pause}."
-        if not other.is_paused:
-            note += f" {other.command_hint}"
-        create_console().print(note, soft_wrap=True)
 
 
 def _format_value_arguments(value: str) -> str:
@@ -343,6 +334,8 @@ def resume(
 
     Ends the pause, maintenance window or open circuit breaker, so that the waiting messages are sent. If delivery is
     not currently on hold, cancels scheduled maintenance instead.
+
+    The scopes 'all' and 'account' cover both email and events.
     """
     outbox = _select_outbox(scope)
     value = _resolve_value(outbox, scope, value, account)
@@ -380,28 +373,23 @@ def run_resume(
     reason: str | None,
     json: bool,
 ) -> None:
-    """End a hold in a channel, and print the result."""
+    """End a hold, and print the result."""
     scope = _resolve_hold_scope(scope)
+    target = Target(scope, value, outbox)
     starts_at = _require_absolute_time(parse_future_time("from", starts))
     with connect_database() as connection:
-        lifted = pause_resume.lift_hold(
-            connection,
-            scope,
-            value,
-            by=get_operator_name(by),
-            reason=reason,
-            starts_at=starts_at,
-            kind=kind,
-            outbox=outbox,
+        results = resume_target(
+            connection, target, by=get_operator_name(by), reason=reason, starts_at=starts_at, kind=kind
         )
-        other = read_other_channel(connection, outbox, value) if scope in CHANNEL_WIDE_SCOPES else None
     if json:
-        result: dict[str, object] = {"scope": scope, "value": value, "freed": lifted.freed}
-        if lifted.cancelled:
-            result["cancelled"] = lifted.cancelled
+        result: dict[str, object] = {
+            "scope": scope,
+            "value": value,
+            "freed": sum(each.freed for each in results.values()),
+        }
+        if cancelled := sorted({at for each in results.values() for at in each.cancelled}):
+            result["cancelled"] = cancelled
         print_json(result)
         return
-    target = pause_resume.describe_hold_target(scope, value, outbox)
-    create_console().print(escape_control_characters(f"{target} {lifted.describe(outbox)}"), soft_wrap=True)
-    if other and other.is_paused:
-        create_console().print(f"{other.after_resume}. {other.command_hint}", soft_wrap=True)
+    for line in describe_resumes(target, results):
+        create_console().print(escape_control_characters(line), soft_wrap=True)

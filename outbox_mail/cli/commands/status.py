@@ -275,6 +275,8 @@ def _render_holds(headings: Sequence[str], holds: Sequence[Hold], outbox: Outbox
         reason = hold.reason
         if hold.repeats:
             reason += f" (every {hold.repeats})"
+        if hold.allow_high_priority:
+            reason += " (high priority is still sent)"
         rows.append((build_text(target, style), hold.held_by, since, _format_hold_end(hold, outbox), reason))
     return build_table(headings, rows, optional=("by", "since"))
 

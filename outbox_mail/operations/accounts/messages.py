@@ -32,6 +32,7 @@ class PendingGroup(NamedTuple):
     is_scheduled: bool
     is_retrying: bool
     error_code: str | None
+    is_high_priority: bool
     messages: int
     oldest_at: datetime
     first_due_at: datetime
@@ -52,7 +53,7 @@ def _build_pending_sql(outbox: Outbox) -> str:
     """Return a query for the account's PENDING messages, which reads a bounded number of rows."""
     columns = f"""m.id, m.account, m.hold_id, m.{outbox.route or outbox.kind} AS lane, m.error_code, m.due_at,
         greatest(m.created_at, m.send_at) AS waiting_since, {_IS_SCHEDULED} AS is_scheduled,
-        {_IS_RETRYING} AS is_retrying"""
+        {_IS_RETRYING} AS is_retrying, m.priority = {Priority.HIGH.value} AS is_high_priority"""
     limit = f"LIMIT {MAX_COUNTED_ROWS + 1}"
     # The lane index has the account after the hold and the priority. It lacks published messages and those that wait
     # for an earlier one, so these are read for all accounts.
@@ -84,9 +85,9 @@ def group_pending_messages(connection: Connection[Any], outbox: Outbox, account:
     """Return the account's PENDING messages in groups, largest first. Counting stops above ``MAX_COUNTED_ROWS``."""
     with open_tolerant_cursor(connection, args_row(PendingGroup)) as cursor:
         return cursor.execute(
-            f"""SELECT hold_id, lane, is_scheduled, is_retrying, error_code, count(*), min(waiting_since), min(due_at),
-                    max(due_at)
-                FROM ({_build_pending_sql(outbox)}) m GROUP BY 1, 2, 3, 4, 5 ORDER BY 6 DESC, 1, 2, 5""",
+            f"""SELECT hold_id, lane, is_scheduled, is_retrying, error_code, is_high_priority, count(*),
+                    min(waiting_since), min(due_at), max(due_at)
+                FROM ({_build_pending_sql(outbox)}) m GROUP BY 1, 2, 3, 4, 5, 6 ORDER BY 7 DESC, 1, 2, 5""",
             _build_parameters(account),
         ).fetchall()
 

@@ -8,27 +8,41 @@ from psycopg import Connection
 from outbox_mail.errors import NotFoundError, RefusedError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.operations.holds.pause_resume import lift_hold, pause
+from outbox_mail.operations.holds.channels import Target, resume_target
+from outbox_mail.operations.holds.listing import find_active_pause
+from outbox_mail.operations.holds.pause_resume import expire_pause, pause
 from outbox_mail.operations.holds.scope import HoldScope
-from outbox_mail.outbox.holds.kinds import IS_PAUSE, HoldKind
+from outbox_mail.outbox.holds.kinds import HoldKind
 
 
-def pause_both_channels(connection: Connection[Any], account: str, *, by: str, reason: str) -> None:
-    """Pause the account's emails and events in one transaction, until they are resumed."""
+def pause_both_channels(
+    connection: Connection[Any], account: str, *, by: str, reason: str, allow_high_priority: bool = False
+) -> None:
+    """Pause the account's emails and events in one transaction, until they are resumed.
+
+    This never lets through what an earlier pause stops.
+    """
     with connection.transaction():
         for outbox in (MAIL, EVENTS):
-            # An operator's pause with an end time would otherwise take this one's place, and then expire.
-            connection.execute(
-                f"""UPDATE {outbox.holds} h SET until = now()
-                    WHERE h.scope = %s AND h.value = %s AND {IS_PAUSE} AND h.until > now()""",
-                [HoldScope.ACCOUNT.value, account],
-            )
+            allows = allow_high_priority
+            if earlier := find_active_pause(connection, outbox, HoldScope.ACCOUNT, account):
+                allows = allows and earlier.allow_high_priority
+                # An operator's pause with an end time would otherwise take this one's place, and then expire.
+                if earlier.until is not None or allows != earlier.allow_high_priority:
+                    expire_pause(connection, outbox, earlier)
             with suppress(RefusedError):
-                pause(connection, HoldScope.ACCOUNT, account, by=by, reason=reason, outbox=outbox)
+                pause(
+                    connection,
+                    HoldScope.ACCOUNT,
+                    account,
+                    by=by,
+                    reason=reason,
+                    allow_high_priority=allows,
+                    outbox=outbox,
+                )
 
 
 def resume_both_channels(connection: Connection[Any], account: str, *, by: str, reason: str) -> None:
     """End the account's pauses. Its circuit breakers and maintenance windows stay."""
-    for outbox in (MAIL, EVENTS):
-        with suppress(NotFoundError):
-            lift_hold(connection, HoldScope.ACCOUNT, account, by=by, reason=reason, kind=HoldKind.PAUSE, outbox=outbox)
+    with suppress(NotFoundError):
+        resume_target(connection, Target(HoldScope.ACCOUNT, account, MAIL), by=by, reason=reason, kind=HoldKind.PAUSE)

@@ -67,6 +67,6 @@ def retry_account(
         released = format_rows(outbox, lifted.freed)
         sentences.append(f"The account will be tried again; {released} released.")
     pauses = [hold for hold in holds if hold.active and HoldKind(hold.kind).is_deliberate]
-    if any(hold.scope in {HoldScope.ALL, HoldScope.ACCOUNT} for hold in pauses):
+    if any(hold.scope in {HoldScope.ALL, HoldScope.ACCOUNT} and not hold.allow_high_priority for hold in pauses):
         warnings.append("Nothing is sent until the pause ends.")
     return AccountRetry(" ".join(sentences), " ".join(filter(None, warnings)))

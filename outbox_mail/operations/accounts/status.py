@@ -46,7 +46,7 @@ class AccountState(StrEnum):
     STOPPED = "stopped"
     """No relay or no worker is running."""
     PARTLY_PAUSED = "partly_paused"
-    """A narrower pause, such as that of a template, covers some of its messages."""
+    """A narrower pause, such as that of a template or one that allows high priority, covers some of its messages."""
     FAILING = "failing"
     """The account has a connection error but is not held, or no message waits for its open circuit breaker."""
     SENDING = "sending"
@@ -215,8 +215,10 @@ def _stops_group(outbox: Outbox, hold: Hold, group: PendingGroup) -> bool:
     """Return whether a hold stops a group. It does so from its start, although the relay parks messages only later."""
     if group.is_scheduled or not hold.active or not HoldKind(hold.kind).stops_messages:
         return False
-    if hold.id == group.hold_id or (hold.scope in {HoldScope.ALL, HoldScope.ACCOUNT} and hold.kind != HoldKind.BREAKER):
+    if hold.id == group.hold_id:
         return True
+    if hold.scope in {HoldScope.ALL, HoldScope.ACCOUNT} and hold.kind != HoldKind.BREAKER:
+        return not (hold.allow_high_priority and group.is_high_priority)
     if outbox.has_destinations:
         return hold.scope == HoldScope.PROVIDER and parse_provider_name(hold.value).provider == group.lane
     return hold.is_account_breaker or (hold.scope, hold.value) == (HoldScope.TEMPLATE, group.lane)
@@ -234,7 +236,7 @@ def _choose_state(waits: Sequence[Wait], *, is_running: bool) -> AccountState:
     active = [(wait.hold, wait.messages) for wait in waits if wait.hold and wait.hold.active]
     pauses = [hold for hold, _ in active if HoldKind(hold.kind).is_deliberate]
     breaker_counts = [messages for hold, messages in active if hold.kind == HoldKind.BREAKER]
-    if any(hold.scope in {HoldScope.ALL, HoldScope.ACCOUNT} for hold in pauses):
+    if any(hold.scope in {HoldScope.ALL, HoldScope.ACCOUNT} and not hold.allow_high_priority for hold in pauses):
         return AccountState.PAUSED
     if any(breaker_counts):
         return AccountState.HELD

@@ -10,7 +10,6 @@ from psycopg import Connection
 from outbox_mail.operations.doctor.finding import CheckResult, Topic, pluralize, report_problem, report_warning
 from outbox_mail.operations.formatting import format_capped_count, format_command
 from outbox_mail.operations.holds.listing import Hold, describe_hold_target, redact_personal_data_in_hold
-from outbox_mail.operations.holds.other_channel import read_other_channel
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.action_registry import get_row_noun
 from outbox_mail.outbox.holds.kinds import is_maintenance
@@ -28,21 +27,16 @@ def report_pauses(connection: Connection[Any], outbox: Outbox, name: str, paused
         for hold in paused[:5]
     )
     forgotten = [hold for hold in paused if is_forgotten(hold) and waiting[hold.id]]
-    advice = [get_pause_advice(outbox, is_overdue=bool(forgotten))]
-    commands = [f"To end the pause: {_format_resume_command((forgotten or paused)[0], outbox)}"]
-    if any(hold.scope == HoldScope.ALL for hold in paused):
-        other = read_other_channel(connection, outbox)
-        if not other.is_paused:
-            advice.append(other.after_pause)
-            commands.append(other.command_hint)
+    advice = get_pause_advice(outbox, is_overdue=bool(forgotten))
+    command = f"To end the pause: {_format_resume_command((forgotten or paused)[0], outbox)}"
     brief = "; ".join(
         describe_pause(redact_personal_data_in_hold(hold, outbox), outbox)
         + _format_held_count(waiting[hold.id], outbox)
         for hold in paused
     )
     report = report_problem if forgotten else report_warning
-    result = report(name, f"{len(paused)} active: {listed}", ". ".join(advice), brief)
-    return [result.about(Topic.HOLDS, commands=". ".join(commands))]
+    result = report(name, f"{len(paused)} active: {listed}", advice, brief)
+    return [result.about(Topic.HOLDS, commands=command)]
 
 
 def get_pause_advice(outbox: Outbox, *, is_overdue: bool) -> str:

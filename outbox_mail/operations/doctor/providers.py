@@ -52,19 +52,23 @@ def check_holds(connection: Connection[Any], _settings: Settings) -> list[CheckR
 
 
 def _describe_outage(outage: Outage) -> str:
-    if outage.accounts:
+    if outage.provider == OWN_EMAIL_PROVIDER:
         return f"{outage.accounts:,} accounts cannot connect ({outage.error_code}), and none has succeeded since"
+    if outage.accounts:
+        return f"{outage.provider} is failing ({outage.error_code}), and no account has succeeded since"
     return f"{outage.provider} is failing ({outage.error_code}: {outage.reason})"
 
 
 def _summarize_outage(connection: Connection[Any], outage: Outage) -> str:
     waiting = sum(count_messages_by_hold(connection, MAIL, outage.hold_ids).values())
-    accounts = f" for {outage.accounts:,} accounts with their own server" if outage.accounts else ""
+    accounts = (
+        f" for {outage.accounts:,} accounts with their own server" if outage.provider == OWN_EMAIL_PROVIDER else ""
+    )
     return f"provider {outage.provider} is down ({outage.error_code}){accounts}{format_waiting_count(waiting, MAIL)}"
 
 
 def _get_outage_advice(outage: Outage) -> str:
-    if outage.accounts:
+    if outage.provider == OWN_EMAIL_PROVIDER:
         return "Check that the workers can make outgoing connections, and whether the accounts share a host"
     if outage.error_class == ErrorClass.OPERATOR:
         return "Fix the provider's key, sending domain or URL, and restart the workers if you change a setting"

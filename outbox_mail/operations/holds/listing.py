@@ -47,6 +47,8 @@ class Hold:
     """The scheduled start, or None if the hold took effect immediately."""
     repeats: str | None = None
     """The recurrence rule, such as ``Sun 22:00-23:00 Europe/Istanbul``."""
+    allow_high_priority: bool = False
+    """Whether high-priority messages are still sent."""
 
     @property
     def account(self) -> str | None:
@@ -61,7 +63,7 @@ class Hold:
 
 HOLD_COLUMNS: Final = f"""h.id, h.scope, h.value, h.reason, h.held_by, h.created_at, h.until,
     {build_hold_is_active_sql("h")} AS active,
-    h.kind, h.error_class, h.error_code, h.probe_at, h.starts_at, h.repeats"""
+    h.kind, h.error_class, h.error_code, h.probe_at, h.starts_at, h.repeats, h.allow_high_priority"""
 IS_EXPIRED: Final = "coalesce(h.until <= greatest(now(), h.starts_at), false)"
 CAN_BE_ENDED: Final = f"""({IS_PAUSE} OR {IS_BREAKER} AND h.until IS NULL
     OR {IS_MAINTENANCE_WINDOW} AND NOT {IS_EXPIRED})"""
@@ -84,6 +86,16 @@ def list_holds(connection: Connection[Any], outbox: Outbox = MAIL, *, account: s
 def list_shared_holds(connection: Connection[Any], outbox: Outbox = MAIL) -> list[Hold]:
     """Return those results of ``list_holds()`` that are not specific to one account."""
     return _select_holds(connection, outbox, f"{IS_REPORTED} AND NOT {IS_ACCOUNT_HOLD}")
+
+
+def find_active_pause(connection: Connection[Any], outbox: Outbox, scope: str, value: str) -> Hold | None:
+    """Return the pause that is in effect for exactly this scope and value, if there is one."""
+    with open_tolerant_cursor(connection, class_row(Hold)) as cursor:
+        return cursor.execute(
+            f"""SELECT {HOLD_COLUMNS} FROM {outbox.holds} h
+                WHERE h.scope = %s AND h.value = %s AND {IS_PAUSE} AND {build_hold_is_active_sql("h")}""",
+            [str(scope), value],
+        ).fetchone()
 
 
 def _select_holds(

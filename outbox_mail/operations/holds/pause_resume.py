@@ -30,7 +30,6 @@ from outbox_mail.operations.holds.listing import (
     list_holds,
     redact_hold_target,
 )
-from outbox_mail.operations.holds.other_channel import read_other_channel
 from outbox_mail.operations.holds.recurrence import find_first_occurrence
 from outbox_mail.operations.holds.release import release_messages_from_hold
 from outbox_mail.operations.holds.scope import HoldScope
@@ -80,6 +79,7 @@ def pause(
     until: Moment | None = None,
     starts: Moment | None = None,
     repeat: str | None = None,
+    allow_high_priority: bool = False,
     outbox: Outbox = MAIL,
 ) -> Hold:
     """Pause delivery of the messages that match ``scope`` and ``value``, and return the new hold.
@@ -115,6 +115,7 @@ def pause(
         "held_by": validate_actor(by),
         "kind": kind,
         "repeats": repeat,
+        "allow_high_priority": allow_high_priority,
         **build_timestamp_parameters("until", until, future=True),
         **build_timestamp_parameters("starts", starts, future=True),
     }
@@ -123,11 +124,14 @@ def pause(
     )
     with connection.transaction(), open_tolerant_cursor(connection, class_row(Hold)) as cursor:
         created = cursor.execute(
-            f"""INSERT INTO {outbox.holds} AS h (scope, value, kind, reason, held_by, starts_at, until, repeats)
-                VALUES (%(scope)s, %(value)s, %(kind)s, %(reason)s, %(held_by)s, {begins}, {ends}, %(repeats)s)
+            f"""INSERT INTO {outbox.holds} AS h
+                    (scope, value, kind, reason, held_by, starts_at, until, repeats, allow_high_priority)
+                VALUES (%(scope)s, %(value)s, %(kind)s, %(reason)s, %(held_by)s, {begins}, {ends}, %(repeats)s,
+                    %(allow_high_priority)s)
                 {ON_HOLD_CONFLICT} DO UPDATE SET reason = excluded.reason, held_by = excluded.held_by,
                     starts_at = excluded.starts_at, until = excluded.until, created_at = now(), noted_id = NULL,
-                    freed_at = NULL, repeats = excluded.repeats WHERE h.until <= now() AND h.repeats IS NULL
+                    freed_at = NULL, repeats = excluded.repeats, allow_high_priority = excluded.allow_high_priority
+                    WHERE h.until <= now() AND h.repeats IS NULL
                 RETURNING {HOLD_COLUMNS}""",
             parameters,
         ).fetchone()
@@ -142,6 +146,11 @@ def pause(
             console="To change its reason or end time, use “Update existing hold” on the Pauses page",
         )
     return created
+
+
+def expire_pause(connection: Connection[Any], outbox: Outbox, hold: Hold) -> None:
+    """End a pause, so that ``pause()`` can replace it in the same transaction. Its messages stay parked."""
+    connection.execute(f"UPDATE {outbox.holds} SET until = now() WHERE id = %s", [hold.id])
 
 
 def resolve_hold_value(outbox: Outbox, scope: str, value: str, account: str | None) -> str:
@@ -423,16 +432,15 @@ def _add_audit_entry(connection: Connection[Any], outbox: Outbox, action: str, h
         about["until"] = hold.until.astimezone(UTC).isoformat(timespec="seconds")
     if hold.repeats:
         about["repeats"] = hold.repeats
+    if hold.allow_high_priority:
+        about["allow_high_priority"] = True
     audit_log.add_entry(connection, outbox, action, by=hold.held_by, reason=hold.reason, about=about)
 
 
 def _build_not_found_error(connection: Connection[Any], scope: str, value: str, outbox: Outbox) -> NotFoundError:
     existing = ", ".join(dict.fromkeys(_describe_hold(hold, outbox) for hold in list_holds(connection, outbox)))
     hint = f"Current {outbox.noun} holds: {existing[:500]}" if existing else f"No {outbox.noun} is held"
-    other = read_other_channel(connection, outbox, value if scope == HoldScope.ACCOUNT else "")
     error = NotFoundError(f"there is no hold on {describe_hold_target(scope, value, outbox)}. {hint}")
-    if other.is_paused:
-        return error.with_advice(cli=f"{other.after_resume}. {other.command_hint}", console=other.after_resume)
     return error if existing else error.with_advice(cli=f"See {format_command(outbox, 'status')}")
 
 

@@ -448,6 +448,7 @@ class DeliveryPipeline:
             duplicates_matter=policy.duplicates_matter or message.at_most_once,
             history=parse_failure_history(message.failure_history, provider),
             settings_checksum=own.settings_checksum if own else "",
+            has_own_url=own is not None and own.url_hash is not None,
         )
 
     def _get_timeouts(self, claim: Claim) -> SendTimeouts:

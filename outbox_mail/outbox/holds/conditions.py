@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from outbox_mail.constants import Priority
 from outbox_mail.outbox.accounts import (
     IS_ACCOUNT_PROVIDER_HOLD,
     build_full_name_sql,
@@ -35,7 +36,8 @@ IS_SETTINGS_CHECK: Final = f"({IS_BREAKER} AND {IS_ACCOUNT_PROVIDER_HOLD} AND m.
 A worker may claim such a message, to find out whether the account's settings have changed. See ``settings_checks.py``.
 """
 
-_COLUMNS: Final = "h.id, h.scope, h.value, h.kind, h.starts_at, h.until, h.probe_id, h.probe_at, h.early_probe_at"
+_COLUMNS: Final = """h.id, h.scope, h.value, h.kind, h.starts_at, h.until, h.probe_id, h.probe_at, h.early_probe_at,
+    h.allow_high_priority"""
 
 
 def build_hold_is_active_sql(hold: str) -> str:
@@ -71,7 +73,8 @@ def build_hold_matches_sql(outbox: Outbox) -> str:
     """
     parents = "".join(f" OR (m.{outbox.kind}, h.value) = {pair}" for pair in outbox.parent_kinds)
     return f"""{build_hold_is_active_sql("h")} AND {STOPS_MESSAGES} AND h.probe_id IS DISTINCT FROM m.id
-        AND h.early_probe_at IS NULL AND CASE h.scope
+        AND h.early_probe_at IS NULL AND NOT (h.allow_high_priority AND m.priority = {Priority.HIGH.value})
+        AND CASE h.scope
         WHEN 'all' THEN true
         WHEN '{outbox.kind}' THEN h.value = m.{outbox.kind}{parents}
         WHEN 'tag' THEN h.value = ANY (m.tags)

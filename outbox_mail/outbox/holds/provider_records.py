@@ -52,9 +52,9 @@ def save_provider_record(connection: Connection[Any], outbox: Outbox, provider: 
     failed_at = record.failed_at if record.failed_at > record.accepted_at else None
     # The state has one more key, which belongs to ``account_logins.py``.
     connection.execute(
-        """UPDATE outbox_provider_records SET state = state || %s, failed_at = to_timestamp(%s)
+        """UPDATE outbox_provider_records SET state = state || %s, failed_at = to_timestamp(%s), has_own_url = %s
             WHERE channel = %s AND provider = %s""",
-        [Jsonb(state), failed_at, outbox.name, provider],
+        [Jsonb(state), failed_at, record.has_own_url, outbox.name, provider],
     )
 
 

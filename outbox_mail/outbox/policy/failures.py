@@ -91,6 +91,7 @@ class FailurePolicy:
             needs_confirmation=failure.used_client,
             is_pause_requested=_requests_long_pause(failure),
             settings_checksum=attempt.settings_checksum,
+            has_own_url=attempt.has_own_url,
         )
 
         may_park = not failure.is_conflict and self._may_park(attempt, record)
@@ -473,6 +474,8 @@ def _decide_action(
         failing_seconds = now - history.first_failed_at
     is_unknown = failure.error_class is ErrorClass.UNKNOWN
     may_use_attempt = history is not None and failure.may_blame_message and not failure.pause_seconds
+    if failure.is_locked:
+        may_use_attempt = False
     if failure.overload is not None:
         may_use_attempt = may_use_attempt and is_refused_alone(history, record)
     is_too_old = failing_seconds >= attempt.max_failing_seconds
@@ -485,6 +488,12 @@ def _decide_action(
     # The provider may have accepted the message, so every further try uses an attempt.
     if is_unknown:
         return _decide_to_retry(failure, attempt)
+
+    # A person may keep a record locked for days. The delay grows, whatever the state of the circuit breaker.
+    if failure.is_locked:
+        backoff = attempt.backoff
+        seconds = min(_get_wait_seconds(failing_seconds), backoff.longest_delay_seconds)
+        return FailureDecision(FailureAction.WAIT, max(seconds, backoff.get_delay_seconds(failure.retry_after_seconds)))
 
     # The circuit breaker is open. The message waits for it, unless the provider requested a longer delay.
     held_seconds = _get_held_seconds(record.circuit, now)

@@ -75,6 +75,11 @@ class ClassifiedFailure(NamedTuple):
         return self.error_class is ErrorClass.OPERATOR and not self.may_blame_message
 
     @property
+    def is_locked(self) -> bool:
+        """Whether someone has locked the record, which ends by itself and says nothing against the message."""
+        return self.is_conflict and self.code == "http_423"
+
+    @property
     def is_throttling(self) -> bool:
         """Whether the rate limiter handles the failure, which is an overload or a pause, but not a long pause."""
         return (self.overload is not None or self.pause_seconds > 0) and self.pause_seconds < LONG_PAUSE_SECONDS
@@ -146,6 +151,8 @@ class DeliveryAttempt:
     history: FailureHistory | None = None
     settings_checksum: str = ""
     """Identifies the account's settings, if the application's function has supplied them."""
+    has_own_url: bool = False
+    """Whether the account's settings have supplied the destination's URL."""
 
 
 class FailureAction(StrEnum):
@@ -237,6 +244,8 @@ class ProviderRecord:
     """The templates or event types that the circuit breaker held back when it was last open."""
     settings_checksum: str = ""
     """Identifies the account's settings that were last tried."""
+    has_own_url: bool | None = None
+    """Whether the latest failure was at a URL from the account's settings."""
 
 
 class PolicyUpdate(NamedTuple):

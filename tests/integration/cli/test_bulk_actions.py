@@ -78,8 +78,8 @@ def test_audit_log_outlives_cancelled_email(run: InProcessRunner, connection: Co
 
 def test_audit_log_exports_csv_and_json(run: InProcessRunner) -> None:
     for reason in ("wrong price, again", 'a "quote"', '=HYPERLINK("x")'):
-        run("pause", "all", "--reason", reason)
-        run("resume", "all")
+        run("events", "pause", "all", "--reason", reason)
+        run("events", "resume", "all")
 
     table = run("history", "--export", "csv").out
     rows = list(csv.DictReader(io.StringIO(table.removeprefix("\ufeff"))))

@@ -12,6 +12,7 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.doctor import Severity
 from outbox_mail.operations.health import HealthSummary, assess_health
+from outbox_mail.operations.holds.listing import list_holds
 from outbox_mail.operations.holds.pause_resume import lift_hold, pause
 from outbox_mail.operations.status.providers import describe_providers
 from outbox_mail.outbox.process_registry import PROVIDERS, record_heartbeat
@@ -44,28 +45,59 @@ def parse_command(text: str) -> list[str]:
     return shlex.split(re.findall(r"outbox-mail (.*?)(?:\. |$)", text, re.MULTILINE)[0])
 
 
-@pytest.mark.parametrize(("group", "noun", "other"), [([], "email", "event"), (["events"], "event", "email")])
-def test_pausing_all_names_its_channel_and_the_command_for_the_other(
-    run: InProcessRunner, connection: Connection, group: list[str], noun: str, other: str
-) -> None:
-    paused = run(*group, "pause", "all", "--reason", "incident").out
+def count_holds(connection: Connection, *, active: bool = True) -> list[int]:
+    return [sum(hold.active == active for hold in list_holds(connection, outbox)) for outbox in (MAIL, EVENTS)]
 
-    assert paused.startswith(f"all {noun} delivery is paused until it is resumed.\nThis does not pause {other}s. ")
-    (part,) = assess(connection).parts
-    assert part.found == f"All {noun} delivery is paused."
-    assert part.advice.endswith(paused.splitlines()[1].partition(". ")[2])
-    assert f"All {noun} delivery is paused too" in run(*parse_command(paused)).out
 
-    resumed = run(*parse_command(part.advice)).out
-    rows = {"email": "emails", "event": "deliveries"}
-    assert resumed.startswith(
-        f"all {noun} delivery is resumed; 0 {rows[noun]} released.\nAll {other} delivery is still"
-    )
-    again = run(*group, "resume", "all")
-    assert again.code == 1
-    assert f"All {other} delivery is still paused" in again.err
-    assert run(*parse_command(resumed)).out == f"all {other} delivery is resumed; 0 {rows[other]} released.\n"
-    assert assess(connection).ok
+TARGETS = pytest.mark.parametrize("target", ["all", "account acme"])
+
+
+@pytest.mark.quick
+@TARGETS
+def test_pause_and_resume_cover_both_channels(run: InProcessRunner, connection: Connection, target: str) -> None:
+    for command, code, holds in [
+        ("pause", 0, [1, 1]),
+        ("pause", 1, [1, 1]),
+        ("events resume", 0, [1, 0]),
+        ("pause", 0, [1, 1]),
+        ("resume", 0, [0, 0]),
+        ("resume", 1, [0, 0]),
+        ("events pause", 0, [0, 1]),
+        ("events pause", 1, [0, 1]),
+        ("resume", 0, [0, 0]),
+    ]:
+        assert run(*command.split(), *target.split(), "--reason", "incident").code == code, command
+        assert count_holds(connection) == holds, command
+
+
+@TARGETS
+def test_script_may_name_each_channel_in_turn(run: InProcessRunner, connection: Connection, target: str) -> None:
+    assert run("pause", *target.split(), "--from", "2199-01-01", "--reason", "planned").code == 0
+    for command in ("pause", "events pause", "resume", "events resume"):
+        assert run(*command.split(), *target.split(), "--reason", "restored").code == 0, command
+
+    assert count_holds(connection) == [0, 0]
+    assert count_holds(connection, active=False) == [1, 1]
+
+
+def test_resume_of_one_channel_cancels_no_window_of_the_other(run: InProcessRunner, connection: Connection) -> None:
+    pause(connection, "all", by="ayse", reason="incident")
+    pause(connection, "all", by="ayse", reason="planned", starts=timedelta(days=1), outbox=EVENTS)
+
+    assert run("resume", "all").code == 0
+    assert count_holds(connection, active=False) == [0, 1]
+
+
+def test_change_covers_both_channels(run: InProcessRunner, connection: Connection) -> None:
+    run("pause", "all", "--reason", "incident")
+
+    assert run("pause", "all", "--change", "--reason", "maintenance", "--until", "1h").code == 0
+    assert [hold.reason for outbox in (MAIL, EVENTS) for hold in list_holds(connection, outbox)] == ["maintenance"] * 2
+
+
+def test_window_is_scheduled_in_both_channels_or_in_neither(run: InProcessRunner, connection: Connection) -> None:
+    assert [run("pause", "all", "--from", f"2199-01-0{day}", "--reason", "planned").code for day in (1, 2)] == [0, 1]
+    assert count_holds(connection, active=False) == [1, 1]
 
 
 @pytest.mark.parametrize(

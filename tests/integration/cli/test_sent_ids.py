@@ -67,6 +67,15 @@ def test_file_may_come_from_a_spreadsheet(connection, cancel, file, encoding):
     assert set(read_statuses(connection).values()) == {"cancelled"}
 
 
+@pytest.mark.parametrize("row", ["{},", "{},delivered", "{};1,5", "{}\tdelivered", '"<{}@example.com>","a, b"', "{}|x"])
+def test_first_column_is_read(connection, cancel, file, row):
+    listed, mentioned = insert_emails(connection, 2)
+    file.write_text(f'Message-ID,Note\n{row.format(listed)}\n,{mentioned}\nother,"replaces\n{mentioned}\n"\n')
+
+    assert cancel().code == 0
+    assert read_statuses(connection) == {listed: "cancelled", mentioned: "PENDING"}
+
+
 @pytest.mark.parametrize("column", ["to", "cc", "bcc"])
 def test_email_with_several_recipients_is_left_and_named(connection, cancel, file, column):
     id_ = insert_email(connection, **{column: ["ada@example.com", "archive@example.com"]})
@@ -102,7 +111,7 @@ def test_listed_dead_letters_can_be_discarded(connection, cancel, file):
     [
         (None, "No such file"),
         (b"", "no line of"),
-        (b"01902a5e-8c1f-7000-8000-000000000042,delivered\n", "without other columns"),
+        (b"delivered,01902a5e-8c1f-7000-8000-000000000042\n", "first column"),
         (b"caf\xe9", "not UTF-8"),
         (b"\n" * 101, "larger than"),
     ],

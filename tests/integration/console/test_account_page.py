@@ -180,7 +180,7 @@ def test_pause_resume_and_try_again(connection: Connection, browse: Browse, outb
     assert [hold.account for hold in list_holds(connection, outbox)] == ["globex"]
     assert {id_ for (id_,) in connection.execute(f"SELECT id FROM {outbox.table} WHERE due_at > now()")} == later
     entries = connection.execute(
-        "SELECT action, done_by, reason, message_ids FROM outbox_journal ORDER BY id"
+        "SELECT action, done_by, reason, message_ids FROM outbox_journal WHERE channel = %s ORDER BY id", [outbox.name]
     ).fetchall()
     assert [entry[0] for entry in entries] == ["pause", "resume", "retry", "resume"]
     assert {entry[1:3] for entry in entries} == {("ayse", "ticket 7")}

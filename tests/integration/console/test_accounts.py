@@ -65,16 +65,19 @@ def test_pause_holds_one_account(connection: Connection, run: InProcessRunner, b
     group = ["events"] if outbox is EVENTS else []
     before = read_states(connection, outbox)
 
-    assert "pause account acme" in run(*group, "pause", "account", "acme", "--reason", "unpaid").out
+    assert run(*group, "pause", "account", "acme", "--reason", "unpaid").code == 0
     assert read_states(connection, outbox) == before | {acme: "paused"}
 
     scope = "account_events" if group else "account"
-    assert "This does not pause" in browse().submit("/holds", "/holds", scope=scope, value="globex", reason="x").text
+    browse().submit("/holds", "/holds", scope=scope, value="globex", reason="x")
+    assert len(list_holds(connection, EVENTS, account="globex")) == 1
+    assert len(list_holds(connection, MAIL, account="globex")) == (outbox is MAIL)
     run(*group, "resume", "account", "acme")
     assert read_states(connection, outbox) == before | {globex: "paused"}
 
     browse().submit("/holds", "/holds/resume", channel=outbox.name, scope="account", value="globex", reason="x")
     assert read_states(connection, outbox) == before
+    assert list_holds(connection, EVENTS) == []
 
 
 def test_resuming_an_account_keeps_the_ids_of_other_holds(connection: Connection) -> None:

@@ -200,7 +200,7 @@ def test_cross_site_form_is_rejected(connection: Connection, browse: Browse) -> 
         assert console.post("/holds", data=sent, headers=headers).status_code == 403
     assert not list_holds(connection)
 
-    assert "All email delivery is paused" in console.post("/holds", data=fields | {"csrf": token}).text
+    assert "All email and event delivery is paused" in console.post("/holds", data=fields | {"csrf": token}).text
     assert [hold.held_by for hold in list_holds(connection)] == ["ayse"]
 
 
@@ -347,7 +347,7 @@ def test_form_input_survives_database_outage(connection: Connection, browse: Bro
 
     assert answer.status_code == 503
     again = dict(re.findall(r'type="hidden" name="([^"]+)" value="([^"]*)"', answer.text))
-    assert "All email delivery is paused" in console.post("/holds", data=again).text
+    assert "All email and event delivery is paused" in console.post("/holds", data=again).text
     assert [hold.reason for hold in list_holds(connection)] == ["the shop is down"]
 
 

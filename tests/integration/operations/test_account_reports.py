@@ -22,6 +22,7 @@ from outbox_mail.operations.holds.pause_resume import pause, resume
 from outbox_mail.operations.messages.timeline import build_timeline
 from outbox_mail.outbox.holds.account_breakers import delete_unused_breakers
 from outbox_mail.outbox.holds.parking import get_or_create_throttle
+from outbox_mail.outbox.own_names import to_stored_name
 from outbox_mail.outbox.records import AttemptFailure
 from outbox_mail.outbox.stats import outages
 from outbox_mail.outbox.stats.provider_limits import estimate_account_seconds, list_limits, measure_backlogs
@@ -95,6 +96,53 @@ def test_outage_needs_five_accounts_and_no_success_since(connection, database_ur
 
     send_message(connection, outbox, "healthy")
     assert not is_down(connection, database_url, outbox)
+
+
+def fail_twice(connection, outbox, account, provider):
+    """Add a message whose retry has also met a server error, although no circuit breaker has opened."""
+    code = "http_503" if outbox is EVENTS else "resend_503"
+    [(now,)] = connection.execute("SELECT extract(epoch FROM now())::float8")
+    connection.execute(
+        f"""UPDATE {outbox.table} SET provider = %s, error_code = %s, failure_history = %s,
+            due_at = now() + interval '1 hour' WHERE id = %s""",
+        [
+            provider,
+            code,
+            Jsonb({provider: [f"unavailable {code}", now + 1, now, 0]}),
+            add_message(connection, outbox, account),
+        ],
+    )
+
+
+@pytest.mark.parametrize("has_own_url", [False, True])
+def test_every_active_account_failing_at_the_operators_url_is_an_outage(connection, database_url, has_own_url):
+    for account in ("acme", "bolt", "fern"):
+        send_message(connection, EVENTS, account)
+        connection.execute(
+            "INSERT INTO outbox_provider_records (channel, provider, has_own_url) VALUES ('events', %s, %s)",
+            [f"erp/{account}", has_own_url],
+        )
+    hold_account(connection, EVENTS, "acme", UNREACHABLE)
+    fail_twice(connection, EVENTS, "bolt", "erp/bolt")
+    assert not is_down(connection, database_url, EVENTS)
+
+    hold_account(connection, EVENTS, "fern", UNREACHABLE)
+    assert is_down(connection, database_url, EVENTS) != has_own_url
+
+    send_message(connection, EVENTS, "healthy")
+    assert not is_down(connection, database_url, EVENTS)
+
+
+@CHANNELS
+def test_every_active_account_failing_at_a_shared_provider_is_an_outage(connection, outbox):
+    for account in ("acme", "bolt"):
+        send_message(connection, outbox, account)
+    connection.execute(f"UPDATE {outbox.table} SET provider = 'erp'")
+    fail_twice(connection, outbox, "acme", "erp")
+    assert outages.list_outages(connection, outbox) == []
+
+    fail_twice(connection, outbox, "bolt", "erp")
+    assert [(each.provider, each.accounts) for each in outages.list_outages(connection, outbox)] == [("erp", 2)]
 
 
 @CHANNELS
@@ -180,11 +228,11 @@ TARGETS = pytest.mark.parametrize(
         ("template", "NOTE", "OTHER"),
         ("tag", "news", "sale"),
         ("tag", "news-2026", "news-2027"),
-        ("ordering_key", "order-1", "order-2"),
+        ("ordering_key", to_stored_name("acme", "order-1"), to_stored_name("acme", "order-2")),
         ("provider", "smtp", "ses"),
     ],
 )
-TRAITS = {"account": "acme", "tags": ["news", "news-2026"], "ordering_key": "order-1"}
+TRAITS = {"account": "acme", "tags": ["news", "news-2026"], "ordering_key": to_stored_name("acme", "order-1")}
 
 
 def pause_and_resume(connection, scope, value, outbox=MAIL):

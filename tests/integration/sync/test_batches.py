@@ -427,3 +427,31 @@ def test_invalid_batch_size_is_refused(shop: LocalShop, api: type[Api], batch_si
         Sync("erp", api, build_batched_kinds(batch_size), sessions=shop.sessions)
 
     assert raised.value.field == "kinds[0].batch_size"
+
+
+def test_locked_record_uses_no_attempts_and_delays_no_other_row(shop: LocalShop, monkeypatch) -> None:
+    deploy(shop)
+    save_customers(shop)
+    shop.deliver()
+    [locked] = [str(id_) for id_, record in shop.erp.tables["customers"].items() if record["reference"] == "3"]
+    respond = shop.erp.respond
+
+    def refuse_locked_record(request):
+        if request.method != "PATCH":
+            return respond(request)
+        body = request.parse_json()
+        ids = [str(each["id"]) for each in body] if isinstance(body, list) else [request.path.rpartition("/")[2]]
+        return Response(423) if locked in ids else respond(request)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(shop.erp, "respond", refuse_locked_record)
+        save_customers(shop, name="Ada")
+        for number in range(7):
+            shop.attempt_each()
+            unsent = shop.connection.execute(
+                "SELECT entity_id, status, attempt_count FROM outbox_event_deliveries WHERE sent_at IS NULL"
+            )
+            assert unsent.fetchall() == [("3", "PENDING", 0)]
+            save_customers(shop, [1], name=f"Ada {number}")
+
+    assert shop.deliver() == []

@@ -54,7 +54,7 @@ def test_removed_destination_has_the_advice_of_doctor(
     expect(page.get_by_text(check.advice)).to_be_visible()
 
 
-def test_email_and_events_are_paused_separately(page: Page, url: str) -> None:
+def test_pause_of_all_covers_both_channels_and_events_can_be_paused_alone(page: Page, url: str) -> None:
     def pause(scope: str) -> None:
         page.get_by_label("Scope").select_option(label=scope)
         page.get_by_label("Reason", exact=True).fill("incident")
@@ -64,16 +64,13 @@ def test_email_and_events_are_paused_separately(page: Page, url: str) -> None:
     wait_for_time_zone(page)
     notice = page.get_by_role("status")
 
-    pause("all email")
-    expect(notice).to_have_text(
-        "All email delivery is paused until it is resumed. This does not pause events. "
-        "To pause them, choose “all events”."
-    )
-    pause("all events")
-    expect(notice).to_have_text("All event delivery is paused until it is resumed. All email delivery is paused too.")
+    pause("all email and events")
+    expect(notice).to_have_text("All email and event delivery is paused until it is resumed.")
     page.get_by_label("Reason to resume all email delivery").fill("fixed")
     page.get_by_role("button", name="Resume all email delivery").click()
-    expect(notice).to_have_text("All email delivery is resumed; 0 emails released. All event delivery is still paused.")
+    expect(page.get_by_text("Nothing is paused.")).to_be_visible()
+    pause("all events")
+    expect(notice).to_have_text("All event delivery is paused until it is resumed.")
 
     pauses = page.get_by_role("table", name="Active pauses")
     wait_until(

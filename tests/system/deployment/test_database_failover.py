@@ -213,7 +213,7 @@ def test_failover_to_a_lagging_standby_undoes_only_what_it_lacked(cluster):
         on_standby = cluster.promote()
 
         assert "wrong prices" in cluster.follow_runbook("status").out
-        assert "wrong prices" not in cluster.follow_runbook("events status").out
+        assert "wrong prices" in cluster.follow_runbook("events status").out
         assert cluster.run("resume", "all").code == 0
         cluster.wait_for_new_arrivals()
 

@@ -130,8 +130,10 @@ def test_locked_record_shows_that_an_outage_has_ended(deployment, connection, se
     assert "FAILED" not in count_deliveries(deployment)
 
 
-@pytest.mark.parametrize("status", [423, *(pytest.param(each, marks=pytest.mark.release) for each in (409, 412))])
-def test_lock_fails_an_event_only_if_others_are_accepted(deployment, connection, server, start, status: int) -> None:
+@pytest.mark.parametrize("status", [409, pytest.param(412, marks=pytest.mark.release)])
+def test_conflict_fails_an_event_only_if_others_are_accepted(
+    deployment, connection, server, start, status: int
+) -> None:
     def has_one_failed_beside_other_traffic() -> bool:
         emit(connection, "order.placed", {}, entity=("order", uuid4().hex))
         return count_deliveries(deployment).get("FAILED") == 1
@@ -149,3 +151,18 @@ def test_lock_fails_an_event_only_if_others_are_accepted(deployment, connection,
 
     deployment.wait_until(lambda: count_deliveries(deployment).keys() == {"SENT", "FAILED"})
     assert deployment.query("SELECT type FROM outbox_event_deliveries WHERE status = 'FAILED'") == [("order.locked",)]
+
+
+def test_outage_of_the_operators_url_is_reported_for_three_accounts(
+    deployment, connection, database_url, server, start, run, browse, tmp_path
+) -> None:
+    with (tmp_path / "destinations.toml").open("a") as file:
+        file.write("per_account = true\n")
+    server.always = Reply(503)
+    start()
+    for account in ("acme", "bolt", "fern"):
+        emit(connection, "order.placed", {}, entity=("order", 1), account=account)
+
+    deployment.wait_until(lambda: "destination erp is down" in read_verdict(database_url).lower())
+    assert run("events", "status", "--json").json["destinations"][0]["state"] == "held"
+    assert "destination erp is down" in browse().get("/").text.lower()

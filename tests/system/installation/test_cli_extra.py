@@ -76,6 +76,8 @@ COMMANDS_THAT_WORK = [
     "templates push templates --reason test",
     "templates list",
     "templates history HELLO",
+    "restored",
+    "resume all",
 ]
 """Commands that succeed, in this order, while ``run`` is running and has sent one email and one event."""
 COMMANDS_THAT_FAIL = {

@@ -292,7 +292,7 @@ def test_every_message_in_the_backup_arrives(deployment, postgres, has_logs):
         platform.repair()
         # The last step is for erasure requests, which the runbook's other test has.
         for number, step in enumerate(STEPS[1:-1], start=1):
-            if step.startswith("Start "):
+            if "start your application" in step:
                 platform.start_services()
                 platform.emit("sent", None, "invoice.issued")
                 later_event = platform.emit("sent", None, "order.paid", entity="busy")

@@ -90,3 +90,27 @@ def test_receiver_that_is_unavailable_for_only_one_event_uses_its_attempts():
     decisions = _fail_beside_healthy_traffic(may_blame_message=None, max_failing_seconds=86_400)
 
     assert [decision.action for decision in decisions].count(FailureAction.RETRY) == make_attempt().max_attempts - 1
+
+
+@pytest.mark.parametrize("code", ["http_423", "http_409"])
+def test_only_a_locked_record_is_retried_for_three_days_without_using_attempts(code):
+    error = ProviderError(code, "locked", error_class=ErrorClass.TRANSIENT, reach=FailureScope.PERHAPS_ALL)
+    error.is_conflict = True
+    policy, record, now = FailurePolicy(ProbePolicy(), 5), ProviderRecord(), NOW
+    attempt, actions = replace(make_attempt(), max_failing_seconds=259_200), []
+    while FailureAction.FAIL not in actions:
+        decision, update = policy.evaluate_failure(
+            classify_error(error), attempt, replace(record, accepted_at=now - 1), now
+        )
+        actions.append(decision.action)
+        number = attempt.number + (decision.action is FailureAction.RETRY)
+        attempt = replace(attempt, number=number, history=update.history)
+        record, now = update.record, now + decision.delay_seconds
+        assert record.circuit is None
+
+    if code == "http_423":
+        assert attempt.number == 1
+        assert 259_200 <= now - NOW < 259_200 + 1800
+        assert len(actions) < 160
+    else:
+        assert len(actions) == 5
