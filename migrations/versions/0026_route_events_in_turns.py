@@ -134,11 +134,11 @@ def lock_tables(*tables: str) -> None:
 
 def upgrade() -> None:
     """Apply the migration. No table is rewritten, and the processes and roles of revision 0023 keep running."""
+    # Revision 0027 locks email_messages, usually in the same transaction.
+    lock_tables("email_messages", *(each["table"] for each in COLUMNS))
     add_index = run_path(str(Path(__file__).with_name("0021_index_lanes_and_waits.py")))["ADD_INDEX"]
     for name, definition in INDEXES.items():
         op.execute(add_index.format(table="outbox_events", name=name, definition=definition))
-    # Revision 0027 locks email_messages, usually in the same transaction.
-    lock_tables("email_messages", *(each["table"] for each in COLUMNS))
     for each in COLUMNS:
         op.execute(ADD_COLUMN.format(**each))
     op.execute(GRANT_COLUMNS)

@@ -126,10 +126,8 @@ def test_recreated_tables_get_the_same_triggers(connection, database_url):
     assert connection.execute(READ_TRIGGERS).fetchall() == migrated
 
 
-def test_migration_waits_for_a_producer_that_writes_both_channels(connection, database_url, until_blocked):
+def test_migration_waits_for_a_producer_that_writes_both_channels(database_url, until_blocked):
     downgrade(database_url, "0025")
-    # Its concurrent build would wait for the producer before any table is locked.
-    connection.execute("CREATE INDEX outbox_events_turns ON outbox_events (position)")
 
     with ThreadPoolExecutor(1) as pool, psycopg.connect(database_url) as producer:
         insert_email(producer)
