@@ -328,7 +328,7 @@ BEGIN
         WITH renamed AS (
             SELECT DISTINCT h.id, {build_own_name_sql("ordering_key")} AS own_key
             FROM outbox_holds h JOIN email_messages m ON m.ordering_key = h.value
-            WHERE h.scope = 'ordering_key' AND m.account IS NOT NULL
+            WHERE h.scope = 'ordering_key' AND NOT starts_with(m.ordering_key, m.account || chr(31))
                 AND (h.until IS NULL OR h.until > now() OR h.repeats IS NOT NULL)),
         copied AS (
             INSERT INTO outbox_holds AS own (scope, value, kind, reason, held_by, created_at, starts_at, until, repeats)
@@ -343,14 +343,15 @@ BEGIN
     END IF;
 
     IF to_regclass('email_messages') IS NOT NULL THEN
+        -- The relay parks these again if they still have to wait under the new keys.
+        UPDATE email_messages SET hold_id = NULL
+        WHERE (hold_id = 0 OR hold_id = ANY (paused)) AND ordering_key IN (
+            SELECT ordering_key FROM email_messages WHERE NOT starts_with(ordering_key, account || chr(31)));
         UPDATE email_messages m
         SET entity_id = {build_own_name_sql("entity_id")},
             ordering_key = {build_own_name_sql("ordering_key")},
             idempotency_key = {build_own_name_sql("idempotency_key", f"{IS_NO_COPY} AND {IS_FREE}")}
         WHERE account IS NOT NULL AND NOT ({HAS_OWN_EMAIL_NAMES});
-        -- The relay parks these again if they still have to wait under their new keys.
-        UPDATE email_messages SET hold_id = NULL
-        WHERE ordering_key IS NOT NULL AND (hold_id = 0 OR hold_id = ANY (paused));
     END IF;
 
     IF cardinality(paused) > 0 THEN

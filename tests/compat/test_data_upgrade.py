@@ -122,8 +122,7 @@ def execute(deployment: Deployment, sql: str) -> None:
 
 def read_tables(deployment: Deployment, columns: dict[str, str]) -> dict[str, list[Any]]:
     return {
-        table: deployment.query(f"SELECT row({names})::text FROM {table} ORDER BY 1")
-        for table, names in columns.items()
+        table: sorted(deployment.query(f"SELECT row({names})::text FROM {table}")) for table, names in columns.items()
     }
 
 
@@ -373,7 +372,7 @@ def test_data_survives_the_upgrade(old: OldOutbox, new: Deployment, deployment: 
 
         after = read_tables(new, columns)
         assert sum(row.count(PREFIX) for (row,) in after["email_messages"]) == 2 * old.has_accounts
-        after["email_messages"] = [(row.replace(PREFIX, ""),) for (row,) in after["email_messages"]]
+        after["email_messages"] = sorted((row.replace(PREFIX, ""),) for (row,) in after["email_messages"])
         assert after == before
         assert new.query(PRIVILEGES) == deployment.query(PRIVILEGES)
         with psycopg.connect(new.database_url) as connection:
