@@ -12,6 +12,7 @@ import psycopg
 
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.outbox.own_names import build_visible_name_sql
 from tests.support.soak.account_checks import AccountSummary, check_accounts, check_healthy_delays
 from tests.support.soak.cluster import Cluster
 from tests.support.soak.configuration import RECOVERY_LIMIT_SECONDS
@@ -38,7 +39,8 @@ _EMAILS_SQL: Final = """
     SELECT m.id, m."to"[1], m.status, m.error_code,
         (SELECT count(*) FROM email_attempts a WHERE a.message_id = m.id AND a.error_class = 'unknown')
     FROM email_messages m"""
-_EVENTS_SQL: Final = "SELECT id, entity_id::int, seq FROM outbox_events WHERE entity_type = %s"
+_EVENTS_SQL: Final = f"""
+    SELECT id, {build_visible_name_sql("entity_id")}::int, seq FROM outbox_events WHERE entity_type = %s"""
 _DELIVERIES_SQL: Final = """
     SELECT d.event_id, d.destination, d.status,
         (SELECT count(*) FROM outbox_event_attempts a WHERE a.message_id = d.id AND a.error_class = 'unknown'),
