@@ -204,14 +204,15 @@ END $replace$"""
 FOUND = "These accounts have messages that were written with a plain id instead of Account(id): "
 STEPS = """\
 Each account now has its own entities and keys. The migration converts those of stored email, but not those of events.
-1. Stop the old processes that enqueue or emit with a plain id. The database will refuse their messages.
+1. Stop the old processes that pass a plain id. The database will refuse their messages.
 2. Let the waiting events of these accounts finish, and resolve their dead letters. Stored events are still \
 delivered, but a new event does not wait for them or replace them, and its requires and after do not find them.
 3. Make your receivers identify a record by account and entity, and accept event numbers that start again at 1.
 4. Run outbox-mail migrate in a terminal and confirm, or run outbox-mail migrate --yes.
 5. If an API function relies on remote_id, list the ids with outbox-mail events ids list, and give each to its \
 account with outbox-mail events ids set --account. Otherwise the function creates each record again.
-6. Deploy. Pass the account when you cancel or read a status, and emit an entity again before an event requires it. \
+6. Deploy. Pass the account when you cancel, erase or read a status. Emit an entity again before an event requires \
+it, or wrap it in Shared if it belongs to no account. \
 Do not repeat an earlier emit(), because its idempotency key no longer prevents a duplicate.
 See docs/how-to/upgrade.md#plain-account-ids"""
 

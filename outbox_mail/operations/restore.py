@@ -11,7 +11,6 @@ from typing import Any, Final
 from psycopg import Connection
 
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.routes import list_routes
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.formatting import format_command
 from outbox_mail.operations.holds.listing import Hold, find_active_pause
@@ -49,7 +48,7 @@ def prepare_restored_database(connection: Connection[Any], *, by: str) -> Restor
         entities = _skip_event_numbers(connection)
         about = {"entities": entities, "marked_events": marked}
         audit_log.add_entry(connection, EVENTS, _RESTORED, by=by, reason="a backup was restored", about=about)
-    return RestoreReport(kept, entities, marked, _list_resume_commands(connection, kept))
+    return RestoreReport(kept, entities, marked, _list_resume_commands(kept))
 
 
 def _pause_delivery(connection: Connection[Any], by: str) -> dict[str, Hold]:
@@ -89,11 +88,9 @@ def _skip_event_numbers(connection: Connection[Any]) -> int:
     return connection.execute("UPDATE outbox_event_entities SET last_seq = last_seq + %s", [SKIPPED_NUMBERS]).rowcount
 
 
-def _list_resume_commands(connection: Connection[Any], kept: Collection[str]) -> list[str]:
+def _list_resume_commands(kept: Collection[str]) -> list[str]:
     resume = "resume all --kind pause"
     if MAIL.name in kept:
         return [] if EVENTS.name in kept else [format_command(EVENTS, resume)]
-    # No command resumes email alone, so the destinations take over the pause of events.
-    names = sorted({route.destination for route in list_routes(connection)}) if EVENTS.name in kept else []
-    pauses = [f'pause destination {name} --reason "paused in the backup"' for name in names]
-    return [format_command(MAIL, command) for command in (*pauses, resume)]
+    # This leaves a pause of events that has another reason.
+    return [format_command(MAIL, resume)]

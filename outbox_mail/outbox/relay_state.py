@@ -6,7 +6,6 @@ from uuid import uuid4
 
 from psycopg import Connection
 
-from outbox_mail.config.database_schema import read_schema
 from outbox_mail.constants import SEEN_MARK, SHARES_BROKER
 from outbox_mail.outbox.process_registry import FRESH_SECONDS
 
@@ -32,11 +31,12 @@ def read_database_id(connection: Connection[Any]) -> str:
     A copy has every stored value, and a snapshot also has the cluster's system identifier. Only the running server
     tells them apart, so the id changes with a restart or failover, and the relay then writes a new marker.
     """
-    [(started_at, oid)] = connection.execute(
-        """SELECT extract(epoch FROM pg_postmaster_start_time())::text, oid::text
+    # The table's oid tells the outboxes of one database apart, however their schema was found.
+    [(identity,)] = connection.execute(
+        """SELECT concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()), oid, to_regclass('outbox_turns')::oid)
             FROM pg_database WHERE datname = current_database()"""
     ).fetchall()
-    return hashlib.sha256(f"{started_at} {oid} {read_schema()}".encode()).hexdigest()[:16]
+    return hashlib.sha256(identity.encode()).hexdigest()[:16]
 
 
 def create_marker(database_id: str) -> str:

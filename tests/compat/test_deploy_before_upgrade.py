@@ -167,7 +167,8 @@ def test_services_wait_for_the_migration_and_lose_nothing(new: Deployment, runne
             enqueue(producer, **EMAIL, entity=order, idempotency_key="early")
         emit(producer, "order.placed", {}, entity=order, idempotency_key="a")
         new.wait_until(lambda: all("Run outbox-mail migrate" in new.log(service) for service in services))
-        assert read_states() == ["waiting"] * 4
+        assert new.query("SELECT status, claims FROM email_messages") == [("PENDING", 0)] * 3
+        assert new.query("SELECT routed_at FROM outbox_events") == [(None,)]
 
         migrate(new.database_url)
 

@@ -76,7 +76,7 @@ def test_documented_http_destination_keys_match_the_code(reference: str, load_de
         load_destinations(
             '[destinations.erp]\nurl = "https://erp.example/"\nsecrets = []\nevents = "*"\nnonsense = 1\n'
         )
-    assert listed | {"url"} == set(str(error.value).rpartition(": ")[2].split(", "))
+    assert listed | {"url", "account_settings"} == set(str(error.value).rpartition(": ")[2].split(", "))
 
 
 def test_documented_maintenance_windows_parse(reference: str) -> None:

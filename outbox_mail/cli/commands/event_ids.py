@@ -84,6 +84,9 @@ def list_ids(
         if any(each.account for each in remote_ids):
             columns.insert(0, "account")
             rows = [[each.account or "", *row] for each, row in zip(remote_ids, rows, strict=True)]
+        if any(each.used_by for each in remote_ids):
+            columns.append("used by")
+            rows = [[*row, ", ".join(each.used_by)] for each, row in zip(remote_ids, rows, strict=True)]
         create_console().print(build_table(columns, rows[:limit], whole=columns, optional=("assigned (UTC)",)))
     else:
         typer.echo("No remote id matches.")

@@ -38,7 +38,7 @@ lazy from outbox_mail.operations.events.check_destinations import (
     check_destinations_file,
 )
 lazy from outbox_mail.operations.filters import validate_account_name, validate_text
-lazy from outbox_mail.operations.name_owners import EVENT_TABLES, find_entity_owners
+lazy from outbox_mail.operations.name_owners import EVENT_TABLES, find_entity_owners, is_split_by_upgrade
 lazy from outbox_mail.operations.privacy.erase_events import EventErasureResult, count_unrouted_events
 lazy from outbox_mail.operations.privacy.erase_events import erase_entity_events as erase
 lazy from outbox_mail.operations.privacy.erasure_reports import UNROUTED_EVENTS_REMEDY, describe_unrouted_events
@@ -131,6 +131,8 @@ def forget(
     with connect_database() as connection:
         parsed_entities = _resolve_entities(connection, typed_entities, account)
         unrouted = sum(count_unrouted_events(connection, entity=item) for item in set(parsed_entities))
+        # The notice about the accounts' own entities has been printed, and they keep their data.
+        is_partial = any(is_split_by_upgrade(connection, item) for item in parsed_entities)
     if unrouted:
         sys.stderr.write(f"outbox-mail: {describe_unrouted_events(unrouted)}\n")
     if not yes:
@@ -155,7 +157,7 @@ def forget(
                 summary += f" Already delivered to: {escape_control_characters(', '.join(item.told))}."
             create_console().print(summary, soft_wrap=True)
         _warn_about_unerased_data(name, item)
-    if is_misspelt or any(item.waiting for item in results):
+    if is_misspelt or is_partial or any(item.waiting for item in results):
         raise typer.Exit(1)
 
 

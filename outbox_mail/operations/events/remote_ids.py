@@ -95,6 +95,8 @@ class RemoteId:
     state: Literal["valid", "stale", "url_changed"]
     account: str | None = None
     """The account, if the entity is its own."""
+    used_by: tuple[str, ...] = ()
+    """The accounts whose stored events named the entity under a plain id, starting with the first to do so."""
 
 
 def list_remote_ids(
@@ -104,19 +106,24 @@ def list_remote_ids(
     condition, parameters = _build_condition(destination, criteria)
     with extend_timeout(connection):
         rows = connection.execute(
-            f"""SELECT r.id, r.entity_type, r.entity_id, r.remote_id, r.assigned_at, r.stale, r.url_hash FROM {_TABLE} r
+            f"""SELECT r.id, r.entity_type, r.entity_id, r.remote_id, r.assigned_at, r.stale, r.url_hash, ARRAY(
+                    SELECT e.account FROM outbox_events e
+                    WHERE (e.entity_type, e.entity_id) = (r.entity_type, r.entity_id) AND e.account IS NOT NULL
+                        AND {build_owner_sql("r.entity_id")} IS NULL
+                    GROUP BY e.account ORDER BY min(e.seq))
+                FROM {_TABLE} r
                 WHERE {condition} ORDER BY r.assigned_at DESC, r.entity_type, r.entity_id LIMIT %(limit)s""",
             parameters | {"limit": limit},
         ).fetchall()
     remote_ids = []
-    for id_, entity_type, entity_id, remote_id, assigned_at, stale, stored_hash in rows:
+    for id_, entity_type, entity_id, remote_id, assigned_at, stale, stored_hash, used_by in rows:
         state: Literal["valid", "stale", "url_changed"] = "valid"
         if stale:
             state = "stale"
         elif has_other_url(stored_hash, url_hash):
             state = "url_changed"
         entity = (entity_type, to_visible_name(entity_id))
-        remote_ids.append(RemoteId(id_, entity, remote_id, assigned_at, state, find_owner(entity_id)))
+        remote_ids.append(RemoteId(id_, entity, remote_id, assigned_at, state, find_owner(entity_id), tuple(used_by)))
     return remote_ids
 
 

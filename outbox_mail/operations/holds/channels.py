@@ -165,14 +165,19 @@ def resume_target(
 ) -> dict[Outbox, ResumeResult]:
     """Apply ``lift_hold()`` to the target's channels, and return the result of each that had a hold.
 
-    Scheduled windows are cancelled only if no channel is held. Raises ``NotFoundError`` if there is nothing to end.
+    Scheduled windows are cancelled only if no channel is held. A pause of events stays if its reason differs from that
+    of the pause of email. Raises ``NotFoundError`` if there is nothing to end.
     """
     scope, value, _ = target
     held = [] if starts_at else _list_held_channels(connection, target, [kind] if kind else list(HoldKind))
     if target.is_events_half and not held and not starts_at and _follows_resume(connection, target):
         return {EVENTS: ResumeResult(freed=0)}
     results, errors = {}, []
+    keeps_events = len(held) > 1 and kind in {None, HoldKind.PAUSE} and _has_separate_pauses(connection, target)
     for outbox in held or target.channels:
+        if keeps_events and outbox is EVENTS:
+            results[outbox] = ResumeResult(freed=0, still_held=True)
+            continue
         try:
             results[outbox] = lift_hold(
                 connection, scope, value, by=by, reason=reason, starts_at=starts_at, kind=kind, outbox=outbox
@@ -202,6 +207,12 @@ def _list_held_channels(connection: Connection[Any], target: Target, kinds: Coll
             for hold in list_holds(connection, outbox, account=account)
         )
     ]
+
+
+def _has_separate_pauses(connection: Connection[Any], target: Target) -> bool:
+    """Return whether email and events are both paused, for different reasons."""
+    pauses = (find_active_pause(connection, outbox, target.scope, target.value) for outbox in target.channels)
+    return len({hold.reason for hold in pauses if hold}) > 1
 
 
 def _follows_resume(connection: Connection[Any], target: Target) -> bool:

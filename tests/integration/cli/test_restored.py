@@ -77,6 +77,16 @@ def test_interrupted_run_leaves_delivery_paused_and_is_completed_by_the_next(con
     assert claim_event(connection, event)["may_be_duplicate"]
 
 
+def test_resume_all_leaves_a_pause_of_events_that_has_another_reason(connection, run):
+    run("events", "pause", "all", "--reason", "ERP migration")
+    run("pause", "all", "--reason", "wrong prices")
+
+    assert run("resume", "all").code == 0
+
+    assert list_holds(connection, MAIL) == []
+    assert [hold.reason for hold in list_holds(connection, EVENTS)] == ["ERP migration"]
+
+
 @pytest.mark.parametrize("paused", [[MAIL], [EVENTS], [MAIL, EVENTS]], ids=["email", "events", "both"])
 def test_printed_commands_keep_the_pauses_of_the_backup(connection, run, paused):
     email, event = insert_email(connection), place_order(connection, 1)

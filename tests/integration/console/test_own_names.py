@@ -101,6 +101,7 @@ def test_no_command_shows_the_stored_form(platform, connection, database_url, tm
         f"person {ADA} --erase --owns none {act}",
         f"erase --entity order:0 {act}",
         f"erase --everything {act}",
+        "restored",
     ]
     names = set(list_command_names(typer.main.get_command(app)))
     assert {name for name in names if not any(f"{each} ".startswith(f"{name} ") for each in commands)} == set()
@@ -310,6 +311,17 @@ def test_forgetting_an_accounts_entity_covers_its_events_in_the_old_form(platfor
     assert sorted(rows) == [("clinic", True), ("dentist", False)]
 
 
+def test_forgetting_without_the_account_fails_if_its_newer_events_remain(platform):
+    for is_old in (True, False):
+        platform.writes_old_form = is_old
+        for step in [("emit", 1), ("deliver", 0)]:
+            platform.run_step("clinic", *step)
+
+    result = platform.run("events", "forget", "order:1", "--yes")
+
+    assert (result.code, "clinic" in result.err, "did not erase" in result.err) == (1, True, False)
+
+
 def test_import_for_one_account_refuses_the_rows_of_another(platform, connection, tmp_path):
     (exported := tmp_path / "list.csv").write_text(platform.run("suppressions", "export").out)
     connection.execute("DELETE FROM email_suppressions")
@@ -340,6 +352,7 @@ def test_remote_id_moves_from_a_plain_id_to_an_account(platform):
 
     listed = json.loads(platform.run("events", "ids", "list", "erp", "--json").out)["ids"]
     assert [each["entity"] for each in listed if each["remote_id"] == "clinic-order"] == [["order", "0"]]
+    assert [each["used_by"] for each in listed if each["remote_id"] == "clinic-order"] == [["clinic"]]
     assert (
         platform.run("events", "ids", "set", "erp", "order:0", "R-7", "--account", "clinic", "--reason", "move").code
         == 0

@@ -134,6 +134,13 @@ def test_every_active_account_failing_at_the_operators_url_is_an_outage(connecti
 
 
 @CHANNELS
+def test_one_failing_message_is_no_outage(connection, outbox):
+    fail_twice(connection, outbox, "acme", "erp")
+
+    assert outages.list_outages(connection, outbox) == []
+
+
+@CHANNELS
 def test_every_active_account_failing_at_a_shared_provider_is_an_outage(connection, outbox):
     for account in ("acme", "bolt"):
         send_message(connection, outbox, account)
