@@ -76,12 +76,14 @@ _RECORD_GAPS: Final = f"""
     ORDER BY n.destination COLLATE "C"
     ON CONFLICT DO NOTHING RETURNING destination, retired_at"""
 
-# Existing deliveries identify a destination that predates the routes table, which must not be backfilled.
+# Existing deliveries identify a destination that predates the routes table, which must not be backfilled or catch up.
 # OFFSET 0 keeps the planner from hashing all deliveries.
 _REGISTER: Final = f"""
     INSERT INTO outbox_event_routes
         (destination, fingerprint, events, after_failure, maintenance, catch_up_position, backfill_cursor)
-    SELECT n.destination, n.fingerprint, n.events, n.after_failure, n.maintenance, 0,
+    SELECT n.destination, n.fingerprint, n.events, n.after_failure, n.maintenance,
+        CASE WHEN EXISTS (SELECT FROM outbox_event_routes)
+            OR NOT EXISTS (SELECT FROM outbox_event_deliveries) THEN 0 END,
         CASE WHEN n.backfill
             AND NOT EXISTS (SELECT FROM outbox_event_routes r WHERE r.destination = n.destination)
             AND NOT EXISTS (SELECT FROM outbox_event_deliveries d

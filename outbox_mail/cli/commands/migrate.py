@@ -65,8 +65,6 @@ def migrate(
     if (sql or roles) and sum([sql, roles, check, yes, json]) > 1:
         option = "--sql" if sql else "--roles"
         raise UsageError(option, "cannot be combined with other options", "Remove the other options")
-    if check and yes:
-        raise UsageError("--yes", "cannot be combined with --check", "Remove one of the two options")
     if sql:
         sys.stdout.write(migrations.build_migration_sql(schema))
     elif roles:
