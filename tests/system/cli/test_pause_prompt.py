@@ -52,7 +52,7 @@ def test_pauses_that_need_no_confirmation(run: CommandRunner, connection: Connec
 
     assert PROMPT not in written
     assert code == 0
-    assert count_pauses(connection) == 1
+    assert count_pauses(connection) == (2 if target == "all" else 1)
 
 
 @pytest.mark.parametrize("command", ["pause template", "events pause type order.*"])
