@@ -36,7 +36,6 @@ from outbox_mail.telemetry.probes import (
 )
 
 from . import process
-from .broker_identity import BrokerMarkerReader
 from .celery_compat import Solo, get_pool_sizes, list_consumed_queues
 
 _LOOP_TIMEOUT_SECONDS: Final = 3 * HEARTBEAT_SECONDS
@@ -82,7 +81,6 @@ class HeartbeatStep(bootsteps.StartStopStep):
         self.children, self._is_solo = children, is_solo
         settings = process.get_settings()
         details = build_heartbeat_details(settings) | build_limit_details(settings)
-        marker_reader = BrokerMarkerReader(process.get_celery_app())
         inventory = build_template_inventory(settings)
         destinations = load_destinations(settings).configs
         functions = plan_account_functions(settings)
@@ -91,8 +89,7 @@ class HeartbeatStep(bootsteps.StartStopStep):
             outboxes.append(EVENTS)
 
         def announce(connection: Connection[Any]) -> dict[str, Any]:
-            announced: dict[str, Any] = marker_reader.read_heartbeat_details(connection)
-            announced |= self._consumer.outbox_own_tasks.read_heartbeat_details(connection)
+            announced: dict[str, Any] = self._consumer.outbox_own_tasks.read_heartbeat_details(connection)
             announced |= functions.announce(connection)
             announced |= register_worker_routes(destinations, connection)
             # Prefork children write no heartbeats, so their parent repeats their claim probe.

@@ -70,11 +70,12 @@ class OwnTasksStep(bootsteps.StartStopStep):
         if self._timer is not None:
             self._timer.cancel()
 
-    def read_heartbeat_details(self, connection: Connection[Any]) -> dict[str, bool]:
-        """Check the marker again, and return the details that say if the worker takes no tasks."""
+    def read_heartbeat_details(self, connection: Connection[Any]) -> dict[str, Any]:
+        """Check the marker again, and return the details that name it and say if the worker takes no tasks."""
+        details: dict[str, Any] = self._markers.read_heartbeat_details(connection)
         if not self._is_confirmed:
             self._judge(connection, self._read_marked_database())
-        return {FOREIGN_BROKER: True} if self._is_foreign else {}
+        return details | {FOREIGN_BROKER: True} if self._is_foreign else details
 
     def _read_marked_database(self) -> str | None:
         marker = self._markers.read_marker()

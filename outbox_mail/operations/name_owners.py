@@ -12,7 +12,7 @@ lazy from psycopg.rows import dict_row
 from outbox_mail.errors import UsageError
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.claim_conditions import build_is_unfinished_sql
-from outbox_mail.outbox.own_names import build_stored_name_sql, build_visible_name_sql, find_owner, to_stored_name
+from outbox_mail.outbox.own_names import build_visible_name_sql, find_owner, to_stored_name
 from outbox_mail.outbox.records import Outbox
 
 EVENT_TABLES: Final = ("outbox_event_entities", "outbox_event_remote_ids")
@@ -97,16 +97,13 @@ def find_entity_owners(connection: Connection[Any], entity: tuple[str, str], tab
     return _collect_owners(f"{type_}:{id_}", stored)
 
 
-def is_split_by_upgrade(connection: Connection[Any], entity: tuple[str, str]) -> bool:
-    """Return whether an account has events of the entity both under a plain id and as its own."""
-    [(is_split,)] = connection.execute(
-        f"""SELECT EXISTS (SELECT FROM outbox_events e JOIN outbox_event_entities own
-                ON own.entity_type = e.entity_type
-                    AND own.entity_id = {build_stored_name_sql("e.account", "e.entity_id")}
-            WHERE (e.entity_type, e.entity_id) = (%s, %s) AND e.account IS NOT NULL)""",
+def has_shared_events(connection: Connection[Any], entity: tuple[str, str]) -> bool:
+    """Return whether the entity has a stored event without an account, unlike one that was named under a plain id."""
+    [(found,)] = connection.execute(
+        "SELECT EXISTS (SELECT FROM outbox_events WHERE (entity_type, entity_id) = (%s, %s) AND account IS NULL)",
         entity,
     ).fetchall()
-    return bool(is_split)
+    return bool(found)
 
 
 def find_ordering_key_owners(connection: Connection[Any], outbox: Outbox, key: str) -> NameOwners:

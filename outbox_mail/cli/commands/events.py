@@ -38,7 +38,7 @@ lazy from outbox_mail.operations.events.check_destinations import (
     check_destinations_file,
 )
 lazy from outbox_mail.operations.filters import validate_account_name, validate_text
-lazy from outbox_mail.operations.name_owners import EVENT_TABLES, find_entity_owners, is_split_by_upgrade
+lazy from outbox_mail.operations.name_owners import EVENT_TABLES, find_entity_owners, has_shared_events
 lazy from outbox_mail.operations.privacy.erase_events import EventErasureResult, count_unrouted_events
 lazy from outbox_mail.operations.privacy.erase_events import erase_entity_events as erase
 lazy from outbox_mail.operations.privacy.erasure_reports import UNROUTED_EVENTS_REMEDY, describe_unrouted_events
@@ -131,8 +131,11 @@ def forget(
     with connect_database() as connection:
         parsed_entities = _resolve_entities(connection, typed_entities, account)
         unrouted = sum(count_unrouted_events(connection, entity=item) for item in set(parsed_entities))
-        # The notice about the accounts' own entities has been printed, and they keep their data.
-        is_partial = any(is_split_by_upgrade(connection, item) for item in parsed_entities)
+        # The notice about the accounts' own entities has been printed. They keep their data, and were probably meant.
+        is_partial = account is None and any(
+            not has_shared_events(connection, item) and find_entity_owners(connection, item, EVENT_TABLES).accounts
+            for item in parsed_entities
+        )
     if unrouted:
         sys.stderr.write(f"outbox-mail: {describe_unrouted_events(unrouted)}\n")
     if not yes:

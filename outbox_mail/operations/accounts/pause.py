@@ -44,5 +44,8 @@ def pause_both_channels(
 
 def resume_both_channels(connection: Connection[Any], account: str, *, by: str, reason: str) -> None:
     """End the account's pauses. Its circuit breakers and maintenance windows stay."""
-    with suppress(NotFoundError):
-        resume_target(connection, Target(HoldScope.ACCOUNT, account, MAIL), by=by, reason=reason, kind=HoldKind.PAUSE)
+    # The first call leaves a pause of events that has another reason.
+    for outbox in (MAIL, EVENTS):
+        with suppress(NotFoundError):
+            target = Target(HoldScope.ACCOUNT, account, outbox)
+            resume_target(connection, target, by=by, reason=reason, kind=HoldKind.PAUSE)

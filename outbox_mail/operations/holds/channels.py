@@ -142,6 +142,8 @@ def change_target(
     holds, errors = {}, []
     with connection.transaction():
         held = [] if starts_at else _list_held_channels(connection, target, (HoldKind.PAUSE, HoldKind.MAINTENANCE))
+        if len(held) > 1 and _has_separate_pauses(connection, target):
+            held = [MAIL]
         for outbox in held or target.channels:
             try:
                 holds[outbox] = change_hold(

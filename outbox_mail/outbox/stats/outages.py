@@ -91,9 +91,8 @@ def list_outages(connection: Connection[Any], outbox: Outbox) -> list[Outage]:
     """Return the providers that are down, except those in a maintenance window, where failures are expected.
 
     A provider is down if its circuit breaker is open, or if enough accounts fail and none has succeeded since. Five are
-    enough, and so are all the active ones if they fail at the operator's own URL. A single account counts only once its
-    own breaker is open, because one bad message proves nothing. Nor does an account that was already failing while
-    others succeeded, even if an operator has retried it since.
+    enough, and so are all the active ones if they fail at the operator's own URL. One bad message proves nothing. Nor
+    does an account that was already failing while others succeeded, even if an operator has retried it since.
     """
     # The statistics have whole minutes, so the rest of the first one is read from the messages.
     has_succeeded = f"""EXISTS (SELECT FROM outbox_minutes s
@@ -153,7 +152,8 @@ def list_outages(connection: Connection[Any], outbox: Outbox) -> list[Outage]:
                     FROM by_account f GROUP BY 1),
                 suspected AS MATERIALIZED (
                     SELECT b.*, greatest(b.enough_since, CASE WHEN b.all_since IS NOT NULL
-                        AND (b.accounts > 1 OR cardinality(b.hold_ids) > 0)
+                        AND (cardinality(b.hold_ids) > 0
+                            OR (SELECT count(*) FROM failures f WHERE f.name = ANY (b.names)) > 1)
                         AND NOT {has_other_active_account} THEN b.all_since END) AS since
                     FROM by_provider b WHERE b.provider NOT IN (SELECT h.value FROM breakers h))
                 SELECT * FROM (

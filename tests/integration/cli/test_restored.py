@@ -80,6 +80,7 @@ def test_interrupted_run_leaves_delivery_paused_and_is_completed_by_the_next(con
 def test_resume_all_leaves_a_pause_of_events_that_has_another_reason(connection, run):
     run("events", "pause", "all", "--reason", "ERP migration")
     run("pause", "all", "--reason", "wrong prices")
+    assert run("pause", "all", "--change", "--until", "2h", "--reason", "still wrong").code == 0
 
     assert run("resume", "all").code == 0
 

@@ -136,8 +136,10 @@ def test_every_active_account_failing_at_the_operators_url_is_an_outage(connecti
 @CHANNELS
 def test_one_failing_message_is_no_outage(connection, outbox):
     fail_twice(connection, outbox, "acme", "erp")
-
     assert outages.list_outages(connection, outbox) == []
+
+    fail_twice(connection, outbox, "acme", "erp")
+    assert [each.provider for each in outages.list_outages(connection, outbox)] == ["erp"]
 
 
 @CHANNELS
