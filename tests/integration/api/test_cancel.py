@@ -278,21 +278,19 @@ def test_address_in_a_key_is_not_a_missing_id(api: ApiClient, key: str, address:
     assert api.post_email(idempotency_key=f"{key}:{address}").status == 202
 
 
-def test_only_the_producer_routes_work_on_an_older_schema(
+def test_routes_that_need_a_newer_schema_ask_for_the_migration(
     database_url: str, folder: Path, api_settings: dict[str, str]
 ) -> None:
     url = build_role_url("api", database_url)
     downgrade(database_url)
     with run_api_in_thread(url, folder, **api_settings) as api:
         id_ = api.post_email(entity=["order", 1]).json["id"]
-        assert post_cancel(api, id=id_).status == 200
-        for path in ("/messages?entity=order:1", "/events?entity=order:1", "/health"):
-            assert api("GET", path).status == 200, path
-        for path in (f"/messages/{id_}", f"/events/{id_}"):
-            response = api("GET", path)
+        assert api("GET", "/health").status == 200
+        for response in (post_cancel(api, id=id_), api("GET", f"/messages/{id_}"), api("GET", f"/events/{id_}")):
             assert response.status == 503
             assert "Run outbox-mail migrate" in response.text
 
         migrate(database_url)
 
         assert api("GET", f"/messages/{id_}").status == 200
+        assert post_cancel(api, id=id_).status == 200
