@@ -131,11 +131,7 @@ def forget(
     with connect_database() as connection:
         parsed_entities = _resolve_entities(connection, typed_entities, account)
         unrouted = sum(count_unrouted_events(connection, entity=item) for item in set(parsed_entities))
-        # The notice about the accounts' own entities has been printed. They keep their data, and were probably meant.
-        is_partial = account is None and any(
-            not has_shared_events(connection, item) and find_entity_owners(connection, item, EVENT_TABLES).accounts
-            for item in parsed_entities
-        )
+        is_partial = account is None and _leaves_accounts_data(connection, parsed_entities)
     if unrouted:
         sys.stderr.write(f"outbox-mail: {describe_unrouted_events(unrouted)}\n")
     if not yes:
@@ -162,6 +158,14 @@ def forget(
         _warn_about_unerased_data(name, item)
     if is_misspelt or is_partial or any(item.waiting for item in results):
         raise typer.Exit(1)
+
+
+def _leaves_accounts_data(connection: Connection[Any], entities: list[tuple[str, str]]) -> bool:
+    """Return whether only accounts have events of an entity, some of which only ``--account`` reaches."""
+    return any(
+        not has_shared_events(connection, entity) and find_entity_owners(connection, entity, EVENT_TABLES).accounts
+        for entity in entities
+    )
 
 
 def _resolve_entities(

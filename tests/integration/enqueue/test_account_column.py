@@ -94,8 +94,8 @@ def test_running_roles_use_accounts_as_soon_as_the_migration_commits(connection:
         psycopg.connect(build_role_url("relay", database_url), **options) as relay,
         psycopg.connect(build_role_url("console", database_url), **options) as console,
     ):
-        downgrade(database_url, "0020")
         register_routes(relay, ERP)
+        downgrade(database_url, "0020")
         ids = [emit(producer, **EVENT)]
         with pytest.raises(psycopg.errors.UndefinedColumn, match="run outbox-mail migrate"):
             enqueue(producer, **EMAIL, account="acme")

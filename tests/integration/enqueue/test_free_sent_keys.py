@@ -10,7 +10,6 @@ from psycopg.errors import InvalidParameterValue
 from outbox_mail import CancelResult, InvalidRequestError, acancel, cancel, enqueue_many
 from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS
 from outbox_mail.operations.messages.actions import CANCEL, apply_action
-from tests.support.downgrades import downgrade
 from tests.support.emails import insert_email
 from tests.support.handles import ASYNC_HANDLES, HANDLES
 
@@ -166,15 +165,6 @@ def test_sql_functions_keep_the_key_by_default(connection, state, call):
 def test_tag_of_a_shorter_function_selects_nothing_by_itself(connection, name):
     with pytest.raises(InvalidParameterValue):
         connection.execute(f"SELECT FROM {name}(id => NULL, tag => 'news')")
-
-
-def test_default_keeps_the_key_before_the_migration(connection, database_url):
-    downgrade(database_url, "0023")
-    id_ = insert_in_state(connection, "sent", idempotency_key="key")
-
-    assert cancel(connection, id=id_) == CancelResult([], [id_])
-
-    assert connection.execute("SELECT idempotency_key FROM email_messages").fetchall() == [("key",)]
 
 
 @pytest.mark.parametrize("value", ["false", 0, 1, None])

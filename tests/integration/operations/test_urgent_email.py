@@ -16,6 +16,7 @@ from outbox_mail.operations.holds.pause_resume import pause, resume
 from outbox_mail.operations.messages.actions import CANCEL, REQUEUE, apply_action
 from outbox_mail.operations.status import urgent_email
 from outbox_mail.outbox.holds.parking import get_or_create_throttle
+from outbox_mail.outbox.own_names import to_stored_name, to_visible_name
 from outbox_mail.outbox.policy.adaptive_limit import LearnedLimit
 from outbox_mail.outbox.process_registry import FAILING, record_heartbeat
 from outbox_mail.outbox.stats.accounts import find_account_delays
@@ -165,8 +166,8 @@ def test_only_the_end_of_its_own_pause_excuses_an_email(
 def test_email_is_not_late_if_its_account_is_paused_during_the_check(
     connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    add_urgent(connection, account="acme", ordering_key="paused", ordering_seq=1)
-    add_urgent(connection, account="bolt", ordering_key="late", ordering_seq=1)
+    add_urgent(connection, account="acme", ordering_key=to_stored_name("acme", "paused"), ordering_seq=1)
+    add_urgent(connection, account="bolt", ordering_key=to_stored_name("bolt", "late"), ordering_seq=1)
     # The delays are read by an earlier statement, so only the query's own hold check sees this pause.
     delays = find_account_delays(connection, MAIL)
     monkeypatch.setattr(urgent_email, "find_account_delays", lambda *_: delays)
@@ -174,7 +175,7 @@ def test_email_is_not_late_if_its_account_is_paused_during_the_check(
 
     waiting = urgent_email.list_waiting_urgent_emails(connection)
 
-    assert [email.ordering_key for email in waiting] == ["late"]
+    assert [to_visible_name(email.ordering_key) for email in waiting] == ["late"]
 
 
 def test_wait_of_a_few_seconds_is_reported(connection: Connection, settings: Settings) -> None:

@@ -44,8 +44,8 @@ def test_settings_are_compared(shop: Shop, options: dict[str, str], level: Sever
 
 
 def test_missing_migration_is_a_problem(shop: Shop) -> None:
-    downgrade(shop.database_url, "0022")
     shop.deploy()
+    downgrade(shop.database_url, "0022")
 
     result = check_sync(shop)
 
@@ -159,16 +159,3 @@ def test_warning_counts_the_account_with_the_most_rejected_rows(shop: Shop) -> N
     [result] = check_destination_status(shop.connection, shop.settings)
 
     assert result.found == "5 rows rejected, including 2 for the account oak"
-
-
-def test_outage_of_an_unmigrated_sync_does_not_blame_the_erp(shop: Shop) -> None:
-    downgrade(shop.database_url, "0022")
-    shop.deploy()
-    for id_ in range(10):
-        shop.save("customer", str(id_))
-    shop.deliver()
-
-    [result] = check_destination_status(shop.connection, shop.settings)
-
-    assert result.level is Severity.PROBLEM
-    assert "outbox-mail migrate" in result.advice

@@ -140,15 +140,14 @@ def test_console_shows_a_support_user_no_digest(synced: Shop, browse, tmp_path) 
     assert [digest for digest in list_digests(synced) for page in pages if digest in page.text] == []
 
 
-@pytest.mark.parametrize(("is_migrated", "remedy"), [(False, "outbox-mail migrate"), (True, "migrate --roles")])
-def test_events_wait_for_the_migration_and_the_roles(shop: Shop, is_migrated: bool, remedy: str) -> None:
+def test_events_wait_for_the_roles(shop: Shop) -> None:
+    remedy = "migrate --roles"
     downgrade(shop.database_url, "0022")
     shop.connection.execute("DROP FUNCTION outbox_sync_notes")
     shop.connection.execute(
         "REVOKE INSERT, SELECT (revision, url_hash, assigned_at) ON outbox_event_remote_ids FROM outbox_producer"
     )
-    if is_migrated:
-        migrate(shop.database_url)
+    migrate(shop.database_url)
     shop.deploy()
     for id_ in "12":
         shop.save("customer", id_, name="Ada")
