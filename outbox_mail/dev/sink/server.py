@@ -188,6 +188,10 @@ class Sink:
         with self._changed:
             self._violations.append(what)
 
+    def count_open_connections(self) -> int:
+        """Return the number of connections that have not been closed yet."""
+        return len(self._writers)
+
     def reserve_connection_slot(self, connection: Connection) -> bool:
         """Reserve a slot for ``connection`` until it closes. Return False if the connection limit is reached."""
         if connection in self.placed:

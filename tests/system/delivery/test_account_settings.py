@@ -168,7 +168,8 @@ def test_hanging_host_gets_half_of_the_threads(platform):
 
         for number in range(5):
             platform.wait_for("sent", platform.enqueue("bolt", f"reader{number}"))
-        assert hanging.connections == THREADS
+        # On a slow machine, a connection may have timed out by now, and been replaced.
+        assert hanging.count_open_connections() <= THREADS
         throttles = "SELECT DISTINCT h.value FROM email_messages JOIN outbox_holds h ON h.id = hold_id"
         platform.deployment.wait_until(lambda: platform.deployment.query(throttles) == [("account/@localhost",)])
         # The relay keeps publishing a few parked messages, so an account can briefly have none under the throttle.

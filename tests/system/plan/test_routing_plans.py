@@ -54,6 +54,9 @@ def test_catch_up_reads_no_history_of_older_types(connection, database_url, is_a
     connection.execute("UPDATE outbox_events SET created_at = now() - interval '1 day' WHERE position = 1")
     connection.execute("ANALYZE outbox_events")
     insert_events(connection, "product", 10_000, is_routed=True)
+    # These tables have deliveries and no routes, so the first route would count as older than the routes table.
+    register_routes(connection, ERP)
+    connection.execute("UPDATE outbox_event_routes SET catch_up_position = 0")
     if is_analyzed:
         connection.execute("ANALYZE outbox_events")
 
