@@ -28,7 +28,10 @@ from .host_setup import ALL_QUEUES
 
 _APPLY_SECONDS: Final = 1.0
 _MAX_RETURNS: Final = 20
-"""How often a worker returns one task. Its database may have no worker, or be this one before a restart."""
+"""The number of times that a worker returns one task to its queue before it takes the task.
+
+Without a limit, a task could circulate for ever: its database may have no worker, or a restart may have changed its id.
+"""
 
 _log = logging.getLogger(__name__)
 

@@ -27,7 +27,7 @@ _RESTORED: Final = "restored"
 
 @dataclass(frozen=True, slots=True)
 class RestoreReport:
-    """What ``prepare_restored_database()`` has done, and how to end its pauses."""
+    """The changes that ``prepare_restored_database()`` has made, and the commands that end its pauses."""
 
     kept_pauses: Mapping[str, Hold]
     """The backup's own pauses of a whole channel, by channel."""

@@ -69,7 +69,7 @@ Status: 5.1.1
 PRIVILEGES = """SELECT grantee, table_name, column_name, privilege_type FROM information_schema.column_privileges
     WHERE grantee LIKE 'outbox\\_%' ORDER BY 1, 2, 3, 4"""
 PREFIX = "acme\x1f"
-"""What the migration puts before the key and the entity of an email that has a plain id."""
+"""The prefix that the migration adds to the key and the entity of an email that has a plain id."""
 WAITING_FOR_PROVIDER = [f"parked{number}" for number in range(6)]
 # The keys of ``show --json`` that do not depend on the time or on wording.
 STORED_KEYS = {"id", "status", "to", "cc", "template", "tags", "created_at", "sent_at", "failed_at", "error_code"}

@@ -1,4 +1,4 @@
-"""A release adds an event type and a version. Every event arrives once, with its meaning, whoever restarts first."""
+"""A release adds an event type and a version. Every event arrives once, with its meaning, in either order."""
 
 import json
 
