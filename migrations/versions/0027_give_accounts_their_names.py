@@ -275,8 +275,14 @@ END $confirm$"""
 
 TRIGGER_FUNCTION = """\
 CREATE OR REPLACE FUNCTION outbox_refuse_plain_id() RETURNS trigger LANGUAGE plpgsql AS $$
+DECLARE
+    prefix text := NEW.account || chr(31);
+    has_own_names boolean := starts_with(NEW.entity_id, prefix) AND starts_with(NEW.idempotency_key, prefix);
 BEGIN
-    IF NEW.idempotency_key ~ '^resend:[0-9a-f-]{36}:[0-9a-f]{32}$' THEN
+    IF TG_TABLE_NAME = 'email_messages' THEN
+        has_own_names := has_own_names AND starts_with(NEW.ordering_key, prefix);
+    END IF;
+    IF has_own_names IS NOT FALSE OR NEW.idempotency_key ~ '^resend:[0-9a-f-]{36}:[0-9a-f]{32}$' THEN
         RETURN NULL;
     END IF;
     RAISE check_violation USING MESSAGE = 'Entities and keys belong to their account. In Python, upgrade '
@@ -290,16 +296,11 @@ DO $$
 BEGIN
     IF to_regclass('email_messages') IS NOT NULL THEN
         CREATE OR REPLACE TRIGGER outbox_refuse_plain_id AFTER INSERT ON email_messages FOR EACH ROW
-        WHEN (NEW.account IS NOT NULL AND NOT (starts_with(NEW.entity_id, NEW.account || chr(31))
-            AND starts_with(NEW.idempotency_key, NEW.account || chr(31))
-            AND starts_with(NEW.ordering_key, NEW.account || chr(31))))
-        EXECUTE FUNCTION outbox_refuse_plain_id();
+        WHEN (NEW.account IS NOT NULL) EXECUTE FUNCTION outbox_refuse_plain_id();
     END IF;
     IF to_regclass('outbox_events') IS NOT NULL THEN
         CREATE OR REPLACE TRIGGER outbox_refuse_plain_id AFTER INSERT ON outbox_events FOR EACH ROW
-        WHEN (NEW.account IS NOT NULL AND NOT (starts_with(NEW.entity_id, NEW.account || chr(31))
-            AND starts_with(NEW.idempotency_key, NEW.account || chr(31))))
-        EXECUTE FUNCTION outbox_refuse_plain_id();
+        WHEN (NEW.account IS NOT NULL) EXECUTE FUNCTION outbox_refuse_plain_id();
     END IF;
 END $$"""
 

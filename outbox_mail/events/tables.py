@@ -137,7 +137,7 @@ outbox_events: Final = Table(
 )
 """The table of emitted events. The relay creates a delivery for each destination that subscribes to an event."""
 define_account_index(outbox_events)
-define_own_names_trigger(outbox_events, "entity_id", "idempotency_key")
+define_own_names_trigger(outbox_events)
 
 outbox_event_entities: Final = Table(
     "outbox_event_entities",

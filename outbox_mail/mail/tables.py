@@ -153,7 +153,7 @@ email_messages: Final = define_outbox_table(
     comment="The email outbox, with one row for each email",
 )
 define_account_index(email_messages)
-define_own_names_trigger(email_messages, "entity_id", "idempotency_key", "ordering_key")
+define_own_names_trigger(email_messages)
 
 
 def _qualify_function_name(name: str, table: Table, connection: Connection) -> str:
