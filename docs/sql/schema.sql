@@ -399,6 +399,8 @@ CREATE TABLE outbox_holds (
   early_probe_at TIMESTAMP WITH TIME ZONE,
   -- True if a pause lets high-priority messages through
   allow_high_priority BOOLEAN DEFAULT false NOT NULL,
+  -- True if a pause was made for email and events together
+  covers_both_channels BOOLEAN,
   PRIMARY KEY (id),
   CONSTRAINT outbox_holds_scope_check CHECK (scope IN ('all', 'template', 'provider', 'tag', 'ordering_key', 'recipient_domain', 'account')),
   CONSTRAINT outbox_holds_value_check CHECK ((scope = 'all') = (value = '')),
@@ -802,6 +804,8 @@ CREATE TABLE outbox_event_holds (
   early_probe_at TIMESTAMP WITH TIME ZONE,
   -- True if a pause lets high-priority messages through
   allow_high_priority BOOLEAN DEFAULT false NOT NULL,
+  -- True if a pause was made for email and events together
+  covers_both_channels BOOLEAN,
   PRIMARY KEY (id),
   CONSTRAINT outbox_event_holds_scope_check CHECK (scope IN ('all', 'type', 'provider', 'tag', 'ordering_key', 'account')),
   CONSTRAINT outbox_event_holds_value_check CHECK ((scope = 'all') = (value = '')),

@@ -51,6 +51,16 @@ COLUMNS = [
         }
         for table in ("outbox_holds", "outbox_event_holds")
     ),
+    *(
+        {
+            "table": table,
+            "column": "covers_both_channels",
+            "definition": "boolean",
+            "comment": "True if a pause was made for email and events together",
+            "like": "('reason', 'SELECT')",
+        }
+        for table in ("outbox_holds", "outbox_event_holds")
+    ),
     {
         "table": "outbox_events",
         "column": "may_be_duplicate",
@@ -73,6 +83,20 @@ COLUMNS = [
         "like": "('backfill_cursor', 'UPDATE')",
     },
 ]
+
+# pause_account() pauses both channels in one transaction, so its two rows have the same time.
+MARK_ACCOUNT_PAUSES = """\
+DO $$
+BEGIN
+    IF to_regclass('outbox_holds') IS NOT NULL AND to_regclass('outbox_event_holds') IS NOT NULL THEN
+        WITH marked AS (
+            UPDATE outbox_holds h SET covers_both_channels = true FROM outbox_event_holds e
+            WHERE (h.scope, h.kind) = ('account', 'pause')
+                AND (e.scope, e.kind, e.value, e.created_at) = (h.scope, h.kind, h.value, h.created_at)
+            RETURNING e.id)
+        UPDATE outbox_event_holds SET covers_both_channels = true WHERE id IN (SELECT id FROM marked);
+    END IF;
+END $$"""
 
 # Outage reports read has_own_url, outbox-mail restored raises last_seq, and the status calls read the priority.
 GRANT_COLUMNS = """\
@@ -141,6 +165,7 @@ def upgrade() -> None:
         op.execute(add_index.format(table="outbox_events", name=name, definition=definition))
     for each in COLUMNS:
         op.execute(ADD_COLUMN.format(**each))
+    op.execute(MARK_ACCOUNT_PAUSES)
     op.execute(GRANT_COLUMNS)
 
 

@@ -58,11 +58,20 @@ def _pause_delivery(connection: Connection[Any], by: str) -> dict[str, Hold]:
         for outbox in (MAIL, EVENTS):
             hold = find_active_pause(connection, outbox, HoldScope.ALL, "")
             if hold is None:
-                hold = pause(connection, HoldScope.ALL, by=by, reason=_RESTORED, outbox=outbox)
+                hold = pause(
+                    connection, HoldScope.ALL, by=by, reason=_RESTORED, covers_both_channels=True, outbox=outbox
+                )
             elif hold.until is not None:
                 # It must not end before the operator has finished.
                 expire_pause(connection, outbox, hold)
-                hold = pause(connection, HoldScope.ALL, by=hold.held_by, reason=hold.reason, outbox=outbox)
+                hold = pause(
+                    connection,
+                    HoldScope.ALL,
+                    by=hold.held_by,
+                    reason=hold.reason,
+                    covers_both_channels=hold.covers_both_channels,
+                    outbox=outbox,
+                )
             if hold.reason != _RESTORED:
                 kept[outbox.name] = hold
     return kept
@@ -92,5 +101,5 @@ def _list_resume_commands(kept: Collection[str]) -> list[str]:
     resume = "resume all --kind pause"
     if MAIL.name in kept:
         return [] if EVENTS.name in kept else [format_command(EVENTS, resume)]
-    # This leaves a pause of events that has another reason.
+    # This leaves a pause that was made for events only.
     return [format_command(MAIL, resume)]

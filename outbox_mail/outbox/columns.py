@@ -436,6 +436,7 @@ def define_holds_table(
             server_default=text("false"),
             comment="True if a pause lets high-priority messages through",
         ),
+        Column("covers_both_channels", Boolean, comment="True if a pause was made for email and events together"),
         CheckConstraint(f"scope IN ({scopes})", name=f"{name}_scope_check"),
         CheckConstraint("(scope = 'all') = (value = '')", name=f"{name}_value_check"),
         CheckConstraint(f"kind IN ({format_kinds_sql(HoldKind)})", name=f"{name}_kind_check"),

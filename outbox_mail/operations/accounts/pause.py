@@ -38,14 +38,15 @@ def pause_both_channels(
                     by=by,
                     reason=reason,
                     allow_high_priority=allows,
+                    covers_both_channels=True,
                     outbox=outbox,
                 )
 
 
 def resume_both_channels(connection: Connection[Any], account: str, *, by: str, reason: str) -> None:
     """End the account's pauses. Its circuit breakers and maintenance windows stay."""
-    # The first call leaves a pause of events that has another reason.
+    # The first call leaves a pause that was made for events only.
     for outbox in (MAIL, EVENTS):
-        with suppress(NotFoundError):
+        with suppress(NotFoundError, RefusedError):
             target = Target(HoldScope.ACCOUNT, account, outbox)
             resume_target(connection, target, by=by, reason=reason, kind=HoldKind.PAUSE)

@@ -1,6 +1,7 @@
 """Pause and resume a target in every channel that it covers. Each channel stores its own hold.
 
-The scopes ``all`` and ``account`` cover email and events, unless the caller has asked for events only.
+The scopes ``all`` and ``account`` cover email and events, unless the caller has asked for events only. Events can also
+have a pause of their own, which only a command for events changes or ends.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -13,17 +14,15 @@ from outbox_mail.errors import NotFoundError, RefusedError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.filters import Moment
+from outbox_mail.operations.formatting import format_command
 from outbox_mail.operations.holds.attribute_values import list_recent_attribute_values
 from outbox_mail.operations.holds.listing import Hold, describe_hold_target, find_active_pause, list_holds
 from outbox_mail.operations.holds.pause_resume import ResumeResult, change_hold, expire_pause, lift_hold, pause
 from outbox_mail.operations.holds.scope import HoldScope
-from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.records import Outbox
 
 _SHARED_SCOPES: Final = (HoldScope.ALL, HoldScope.ACCOUNT)
-_FOLLOW_UP: Final = timedelta(minutes=10)
-"""For this long after a resume of both channels, resuming events alone counts as the next line of the same script."""
 
 
 class Target(NamedTuple):
@@ -37,11 +36,6 @@ class Target(NamedTuple):
     def channels(self) -> Sequence[Outbox]:
         """The channels that the target covers."""
         return (MAIL, EVENTS) if self.outbox is MAIL and self.scope in _SHARED_SCOPES else (self.outbox,)
-
-    @property
-    def is_events_half(self) -> bool:
-        """Whether the target is the events of a scope that can cover both channels."""
-        return self.outbox is EVENTS and self.scope in _SHARED_SCOPES
 
     def describe(self, channels: Collection[Outbox]) -> str:
         """Return a singular phrase for the target's messages in the given channels."""
@@ -82,7 +76,7 @@ def pause_target(
         for outbox in target.channels:
             ends = until
             earlier = find_active_pause(connection, outbox, scope, value) if is_immediate else None
-            if earlier and _gives_way(connection, target, earlier):
+            if earlier and _gives_way(target, earlier):
                 ends = _choose_later_end(earlier.until, until)
                 expire_pause(connection, outbox, earlier)
             try:
@@ -95,6 +89,7 @@ def pause_target(
                     until=ends,
                     starts=starts,
                     repeat=repeat,
+                    covers_both_channels=len(target.channels) > 1,
                     outbox=outbox,
                 )
             except RefusedError as refusal:
@@ -104,13 +99,12 @@ def pause_target(
     return holds
 
 
-def _gives_way(connection: Connection[Any], target: Target, earlier: Hold) -> bool:
-    """Return whether a new pause replaces an active one, instead of being refused."""
-    if earlier.allow_high_priority:
-        return True
-    # A script may pause both channels, and then events.
-    of_email = find_active_pause(connection, MAIL, target.scope, target.value) if target.is_events_half else None
-    return of_email is not None and of_email.created_at == earlier.created_at
+def _gives_way(target: Target, earlier: Hold) -> bool:
+    """Return whether a new pause replaces an active one, instead of being refused.
+
+    A full pause replaces a partial one, and a pause of events takes them over from a pause of both channels.
+    """
+    return earlier.allow_high_priority or (target.outbox is EVENTS and earlier.covers_both_channels)
 
 
 def _choose_later_end(earlier: datetime | None, requested: Moment | None) -> datetime | None:
@@ -142,9 +136,8 @@ def change_target(
     holds, errors = {}, []
     with connection.transaction():
         held = [] if starts_at else _list_held_channels(connection, target, (HoldKind.PAUSE, HoldKind.MAINTENANCE))
-        if len(held) > 1 and _has_separate_pauses(connection, target):
-            held = [MAIL]
-        for outbox in held or target.channels:
+        channels = target.channels if starts_at else _list_covered_channels(connection, target)
+        for outbox in [each for each in channels if each in held] or channels:
             try:
                 holds[outbox] = change_hold(
                     connection, scope, value, by=by, reason=reason, until=until, starts_at=starts_at, outbox=outbox
@@ -167,17 +160,21 @@ def resume_target(
 ) -> dict[Outbox, ResumeResult]:
     """Apply ``lift_hold()`` to the target's channels, and return the result of each that had a hold.
 
-    Scheduled windows are cancelled only if no channel is held. A pause of events stays if its reason differs from that
-    of the pause of email. Raises ``NotFoundError`` if there is nothing to end.
+    Scheduled windows are cancelled only if no channel is held. Raises ``NotFoundError`` if there is nothing to end, and
+    ``RefusedError`` if the only hold is the events' own pause.
     """
     scope, value, _ = target
     held = [] if starts_at else _list_held_channels(connection, target, [kind] if kind else list(HoldKind))
-    if target.is_events_half and not held and not starts_at and _follows_resume(connection, target):
-        return {EVENTS: ResumeResult(freed=0)}
+    ends_pauses = not starts_at and kind in {None, HoldKind.PAUSE}
+    channels = _list_covered_channels(connection, target) if ends_pauses else target.channels
+    if held == [EVENTS] and EVENTS not in channels:
+        raise RefusedError(f"only {target.describe(held)} is paused").with_advice(
+            cli=f"To end that pause, use {format_command(EVENTS, 'resume')}",
+            console="End that pause on the Pauses page",
+        )
     results, errors = {}, []
-    keeps_events = len(held) > 1 and kind in {None, HoldKind.PAUSE} and _has_separate_pauses(connection, target)
-    for outbox in held or target.channels:
-        if keeps_events and outbox is EVENTS:
+    for outbox in held or channels:
+        if outbox not in channels:
             results[outbox] = ResumeResult(freed=0, still_held=True)
             continue
         try:
@@ -211,17 +208,9 @@ def _list_held_channels(connection: Connection[Any], target: Target, kinds: Coll
     ]
 
 
-def _has_separate_pauses(connection: Connection[Any], target: Target) -> bool:
-    """Return whether email and events are both paused, for different reasons."""
-    pauses = (find_active_pause(connection, outbox, target.scope, target.value) for outbox in target.channels)
-    return len({hold.reason for hold in pauses if hold}) > 1
-
-
-def _follows_resume(connection: Connection[Any], target: Target) -> bool:
-    """Return whether the target has just been resumed in both channels."""
-    [(channels,)] = connection.execute(
-        """SELECT count(DISTINCT channel) FROM outbox_journal WHERE noted_at > now() - %s AND action = %s
-            AND about ->> 'scope' = %s AND about ->> 'value' = %s""",
-        [_FOLLOW_UP, audit_log.RESUME, str(target.scope), target.value],
-    ).fetchall()
-    return bool(channels > 1)
+def _list_covered_channels(connection: Connection[Any], target: Target) -> Sequence[Outbox]:
+    """Return the target's channels. One that covers both leaves out the events if they have a pause of their own."""
+    if len(target.channels) == 1:
+        return target.channels
+    of_events = find_active_pause(connection, EVENTS, target.scope, target.value)
+    return (MAIL,) if of_events and not of_events.covers_both_channels else target.channels

@@ -49,6 +49,8 @@ class Hold:
     """The recurrence rule, such as ``Sun 22:00-23:00 Europe/Istanbul``."""
     allow_high_priority: bool = False
     """Whether high-priority messages are still sent."""
+    covers_both_channels: bool = False
+    """Whether the pause was made for email and events together."""
 
     @property
     def account(self) -> str | None:
@@ -63,7 +65,8 @@ class Hold:
 
 HOLD_COLUMNS: Final = f"""h.id, h.scope, h.value, h.reason, h.held_by, h.created_at, h.until,
     {build_hold_is_active_sql("h")} AS active,
-    h.kind, h.error_class, h.error_code, h.probe_at, h.starts_at, h.repeats, h.allow_high_priority"""
+    h.kind, h.error_class, h.error_code, h.probe_at, h.starts_at, h.repeats, h.allow_high_priority,
+    h.covers_both_channels IS TRUE AS covers_both_channels"""
 IS_EXPIRED: Final = "coalesce(h.until <= greatest(now(), h.starts_at), false)"
 CAN_BE_ENDED: Final = f"""({IS_PAUSE} OR {IS_BREAKER} AND h.until IS NULL
     OR {IS_MAINTENANCE_WINDOW} AND NOT {IS_EXPIRED})"""

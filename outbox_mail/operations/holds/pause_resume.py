@@ -80,6 +80,7 @@ def pause(
     starts: Moment | None = None,
     repeat: str | None = None,
     allow_high_priority: bool = False,
+    covers_both_channels: bool = False,
     outbox: Outbox = MAIL,
 ) -> Hold:
     """Pause delivery of the messages that match ``scope`` and ``value``, and return the new hold.
@@ -116,6 +117,7 @@ def pause(
         "kind": kind,
         "repeats": repeat,
         "allow_high_priority": allow_high_priority,
+        "covers_both_channels": covers_both_channels,
         **build_timestamp_parameters("until", until, future=True),
         **build_timestamp_parameters("starts", starts, future=True),
     }
@@ -125,12 +127,14 @@ def pause(
     with connection.transaction(), open_tolerant_cursor(connection, class_row(Hold)) as cursor:
         created = cursor.execute(
             f"""INSERT INTO {outbox.holds} AS h
-                    (scope, value, kind, reason, held_by, starts_at, until, repeats, allow_high_priority)
+                    (scope, value, kind, reason, held_by, starts_at, until, repeats, allow_high_priority,
+                    covers_both_channels)
                 VALUES (%(scope)s, %(value)s, %(kind)s, %(reason)s, %(held_by)s, {begins}, {ends}, %(repeats)s,
-                    %(allow_high_priority)s)
+                    %(allow_high_priority)s, %(covers_both_channels)s)
                 {ON_HOLD_CONFLICT} DO UPDATE SET reason = excluded.reason, held_by = excluded.held_by,
                     starts_at = excluded.starts_at, until = excluded.until, created_at = now(), noted_id = NULL,
-                    freed_at = NULL, repeats = excluded.repeats, allow_high_priority = excluded.allow_high_priority
+                    freed_at = NULL, repeats = excluded.repeats, allow_high_priority = excluded.allow_high_priority,
+                    covers_both_channels = excluded.covers_both_channels
                     WHERE h.until <= now() AND h.repeats IS NULL
                 RETURNING {HOLD_COLUMNS}""",
             parameters,

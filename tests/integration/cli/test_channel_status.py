@@ -64,7 +64,11 @@ def test_pause_and_resume_cover_both_channels(run: InProcessRunner, connection: 
         ("resume", 1, [0, 0]),
         ("events pause", 0, [0, 1]),
         ("events pause", 1, [0, 1]),
-        ("resume", 0, [0, 0]),
+        ("resume", 1, [0, 1]),
+        ("pause", 0, [1, 1]),
+        ("resume", 0, [0, 1]),
+        ("events resume", 0, [0, 0]),
+        ("events resume", 1, [0, 0]),
     ]:
         assert run(*command.split(), *target.split(), "--reason", "incident").code == code, command
         assert count_holds(connection) == holds, command

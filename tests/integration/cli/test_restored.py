@@ -77,7 +77,7 @@ def test_interrupted_run_leaves_delivery_paused_and_is_completed_by_the_next(con
     assert claim_event(connection, event)["may_be_duplicate"]
 
 
-def test_resume_all_leaves_a_pause_of_events_that_has_another_reason(connection, run):
+def test_resume_all_leaves_a_pause_of_events_that_was_made_for_events_only(connection, run):
     run("events", "pause", "all", "--reason", "ERP migration")
     run("pause", "all", "--reason", "wrong prices")
     assert run("pause", "all", "--change", "--until", "2h", "--reason", "still wrong").code == 0
