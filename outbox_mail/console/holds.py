@@ -258,7 +258,7 @@ def _submit_resume(request: PageRequest) -> Response:
         # Unlike one hold, a kind also covers the circuit breakers of the provider's accounts.
         is_breaker = only is not None and only.kind == HoldKind.BREAKER
         target, by, reason = Target(scope, value, outbox), request.auth.user.name, form.get("reason", "")
-        if len(target.channels) > 1 and not is_breaker:
+        if target.covers_both_channels and not is_breaker:
             starts_at = only.starts_at if only and not only.active else None
             kind = only.kind if only else None
             results = resume_target(connection, target, by=by, reason=reason, starts_at=starts_at, kind=kind)

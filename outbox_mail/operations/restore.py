@@ -5,7 +5,7 @@ log shows an earlier run: that entry may itself have come from the backup.
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from psycopg import Connection
@@ -14,7 +14,7 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.formatting import format_command
 from outbox_mail.operations.holds.listing import Hold, find_active_pause
-from outbox_mail.operations.holds.pause_resume import expire_pause, pause
+from outbox_mail.operations.holds.pause_resume import extend_pause, pause
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.operations.messages.actions import validate_actor
 from outbox_mail.outbox import audit_log
@@ -61,19 +61,10 @@ def _pause_delivery(connection: Connection[Any], by: str) -> dict[str, Hold]:
                 hold = pause(
                     connection, HoldScope.ALL, by=by, reason=_RESTORED, covers_both_channels=True, outbox=outbox
                 )
-            elif hold.until is not None:
-                # It must not end before the operator has finished.
-                expire_pause(connection, outbox, hold)
-                hold = pause(
-                    connection,
-                    HoldScope.ALL,
-                    by=hold.held_by,
-                    reason=hold.reason,
-                    covers_both_channels=hold.covers_both_channels,
-                    outbox=outbox,
-                )
+            # A pause must not end before the operator has finished.
+            extend_pause(connection, outbox, hold, by=by, until=None)
             if hold.reason != _RESTORED:
-                kept[outbox.name] = hold
+                kept[outbox.name] = replace(hold, until=None)
     return kept
 
 

@@ -147,7 +147,7 @@ def pause(
     """
     schedule = _Schedule(starts=starts, until=until, repeat=repeat)
     outbox = _select_outbox(scope)
-    value = _resolve_value(outbox, scope, value, account)
+    value = resolve_hold_value(outbox, scope, value, account)
     run_pause(outbox, scope, value, schedule, reason=reason, change=change, force=force, by=by, json=json)
 
 
@@ -174,13 +174,8 @@ def pause_events(
     Only events are paused, even with the scope 'all' or 'account'.
     """
     schedule = _Schedule(starts=starts, until=until, repeat=repeat)
-    value = _resolve_value(EVENTS, scope, value, account)
+    value = resolve_hold_value(EVENTS, scope, value, account)
     run_pause(EVENTS, scope, value, schedule, reason=reason, change=change, force=force, by=by, json=json)
-
-
-def _resolve_value(outbox: Outbox, scope: str, value: str, account: str | None) -> str:
-
-    return resolve_hold_value(outbox, scope, value, account)
 
 
 def _check_target(connection: Connection[Any], outbox: Outbox, scope: str, value: str) -> None:
@@ -338,7 +333,7 @@ def resume(
     The scopes 'all' and 'account' cover both email and events.
     """
     outbox = _select_outbox(scope)
-    value = _resolve_value(outbox, scope, value, account)
+    value = resolve_hold_value(outbox, scope, value, account)
     run_resume(outbox, scope, value, starts=starts, kind=kind, by=by, reason=reason, json=json)
 
 
@@ -358,7 +353,7 @@ def resume_events(
     Ends the pause, maintenance window or open circuit breaker, so that the waiting messages are sent. If delivery is
     not currently on hold, cancels scheduled maintenance instead.
     """
-    value = _resolve_value(EVENTS, scope, value, account)
+    value = resolve_hold_value(EVENTS, scope, value, account)
     run_resume(EVENTS, scope, value, starts=starts, kind=kind, by=by, reason=reason, json=json)
 
 
@@ -389,6 +384,8 @@ def run_resume(
         }
         if cancelled := sorted({at for each in results.values() for at in each.cancelled}):
             result["cancelled"] = cancelled
+        if any(each.still_held for each in results.values()):
+            result["still_held"] = True
         print_json(result)
         return
     for line in describe_resumes(target, results):

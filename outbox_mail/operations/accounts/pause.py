@@ -9,8 +9,8 @@ from outbox_mail.errors import NotFoundError, RefusedError
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.holds.channels import Target, resume_target
-from outbox_mail.operations.holds.listing import find_active_pause
-from outbox_mail.operations.holds.pause_resume import expire_pause, pause
+from outbox_mail.operations.holds.listing import find_active_pause, is_for_events_only
+from outbox_mail.operations.holds.pause_resume import expire_pause, extend_pause, pause
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox.holds.kinds import HoldKind
 
@@ -26,6 +26,9 @@ def pause_both_channels(
         for outbox in (MAIL, EVENTS):
             allows = allow_high_priority
             if earlier := find_active_pause(connection, outbox, HoldScope.ACCOUNT, account):
+                if is_for_events_only(earlier, outbox):
+                    extend_pause(connection, outbox, earlier, by=by, until=None)
+                    continue
                 allows = allows and earlier.allow_high_priority
                 # An operator's pause with an end time would otherwise take this one's place, and then expire.
                 if earlier.until is not None or allows != earlier.allow_high_priority:

@@ -1,9 +1,10 @@
 """Pause and resume a target in every channel that it covers. Each channel stores its own hold.
 
 The scopes ``all`` and ``account`` cover email and events, unless the caller has asked for events only. Events can also
-have a pause of their own, which only a command for events changes or ends.
+have pauses and windows of their own, which only a command for events shortens or ends.
 """
 
+import shlex
 from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple
@@ -16,8 +17,21 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.filters import Moment
 from outbox_mail.operations.formatting import format_command
 from outbox_mail.operations.holds.attribute_values import list_recent_attribute_values
-from outbox_mail.operations.holds.listing import Hold, describe_hold_target, find_active_pause, list_holds
-from outbox_mail.operations.holds.pause_resume import ResumeResult, change_hold, expire_pause, lift_hold, pause
+from outbox_mail.operations.holds.listing import (
+    Hold,
+    describe_hold_target,
+    find_active_pause,
+    is_for_events_only,
+    list_holds,
+)
+from outbox_mail.operations.holds.pause_resume import (
+    ResumeResult,
+    change_hold,
+    expire_pause,
+    extend_pause,
+    lift_hold,
+    pause,
+)
 from outbox_mail.operations.holds.scope import HoldScope
 from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.records import Outbox
@@ -33,9 +47,14 @@ class Target(NamedTuple):
     outbox: Outbox
 
     @property
+    def covers_both_channels(self) -> bool:
+        """Whether the target is both email and events."""
+        return self.outbox is MAIL and self.scope in _SHARED_SCOPES
+
+    @property
     def channels(self) -> Sequence[Outbox]:
         """The channels that the target covers."""
-        return (MAIL, EVENTS) if self.outbox is MAIL and self.scope in _SHARED_SCOPES else (self.outbox,)
+        return (MAIL, EVENTS) if self.covers_both_channels else (self.outbox,)
 
     def describe(self, channels: Collection[Outbox]) -> str:
         """Return a singular phrase for the target's messages in the given channels."""
@@ -66,8 +85,8 @@ def pause_target(
 ) -> dict[Outbox, Hold]:
     """Apply ``pause()`` to the target's channels in one transaction, and return the new holds.
 
-    A channel that is already paused keeps its pause, and is left out of the result. Raises ``RefusedError`` if that
-    leaves none, or if a channel cannot take a maintenance window.
+    A channel that is already paused keeps its pause, at least as long as the new one lasts, and is left out of the
+    result. Raises ``RefusedError`` if that leaves none, or if a channel cannot take a maintenance window.
     """
     scope, value, _ = target
     is_immediate = starts is None and repeat is None
@@ -89,14 +108,25 @@ def pause_target(
                     until=ends,
                     starts=starts,
                     repeat=repeat,
-                    covers_both_channels=len(target.channels) > 1,
+                    covers_both_channels=target.covers_both_channels,
                     outbox=outbox,
                 )
             except RefusedError as refusal:
                 refusals.append(refusal)
         if refusals and not (holds and is_immediate):
             raise refusals[0]
+        _extend_kept_pause(connection, target, holds, by)
     return holds
+
+
+def _extend_kept_pause(connection: Connection[Any], target: Target, holds: Mapping[Outbox, Hold], by: str) -> None:
+    """Make the pause of the channel that is missing from ``holds`` last at least as long as the other's."""
+    hold = next(iter(holds.values()))
+    if hold.kind != HoldKind.PAUSE:
+        return
+    for outbox in target.channels:
+        if outbox not in holds and (kept := find_active_pause(connection, outbox, target.scope, target.value)):
+            extend_pause(connection, outbox, kept, by=by, until=hold.until)
 
 
 def _gives_way(target: Target, earlier: Hold) -> bool:
@@ -116,7 +146,7 @@ def _choose_later_end(earlier: datetime | None, requested: Moment | None) -> dat
 def describe_kept_pause(target: Target, paused: Collection[Outbox]) -> str:
     """Return a sentence about the channel that ``pause_target()`` has left out, or an empty string."""
     return "".join(
-        f" The {outbox.plural_noun} were already paused, and that pause keeps its own reason and end time."
+        f" The {outbox.plural_noun} were already paused. That pause keeps its reason, and lasts at least as long."
         for outbox in target.channels
         if outbox not in paused
     )
@@ -135,17 +165,26 @@ def change_target(
     scope, value, _ = target
     holds, errors = {}, []
     with connection.transaction():
-        held = [] if starts_at else _list_held_channels(connection, target, (HoldKind.PAUSE, HoldKind.MAINTENANCE))
-        channels = target.channels if starts_at else _list_covered_channels(connection, target)
-        for outbox in [each for each in channels if each in held] or channels:
+        held, _ = _find_active_holds(connection, target, () if starts_at else (HoldKind.PAUSE, HoldKind.MAINTENANCE))
+        for outbox in held or target.channels:
             try:
                 holds[outbox] = change_hold(
-                    connection, scope, value, by=by, reason=reason, until=until, starts_at=starts_at, outbox=outbox
+                    connection,
+                    scope,
+                    value,
+                    by=by,
+                    reason=reason,
+                    until=until,
+                    starts_at=starts_at,
+                    covers_both_channels=target.covers_both_channels,
+                    outbox=outbox,
                 )
             except NotFoundError as error:
                 errors.append(error)
-    if not holds:
-        raise errors[0]
+        if not holds:
+            raise errors[0]
+        if until is not None:
+            _extend_kept_pause(connection, target, holds, by)
     return holds
 
 
@@ -164,27 +203,33 @@ def resume_target(
     ``RefusedError`` if the only hold is the events' own pause.
     """
     scope, value, _ = target
-    held = [] if starts_at else _list_held_channels(connection, target, [kind] if kind else list(HoldKind))
-    ends_pauses = not starts_at and kind in {None, HoldKind.PAUSE}
-    channels = _list_covered_channels(connection, target) if ends_pauses else target.channels
-    if held == [EVENTS] and EVENTS not in channels:
-        raise RefusedError(f"only {target.describe(held)} is paused").with_advice(
-            cli=f"To end that pause, use {format_command(EVENTS, 'resume')}",
-            console="End that pause on the Pauses page",
+    kinds = [kind] if kind else list(HoldKind)
+    held, events_stay_held = _find_active_holds(connection, target, () if starts_at else kinds)
+    if events_stay_held and not held:
+        command = format_command(EVENTS, shlex.join(filter(None, ["resume", scope, value])))
+        raise RefusedError(f"email is not paused, and {target.describe([EVENTS])} has a pause of its own").with_advice(
+            cli=f"To end that pause, use {command}", console="End that pause on the Pauses page"
         )
     results, errors = {}, []
-    for outbox in held or channels:
-        if outbox not in channels:
-            results[outbox] = ResumeResult(freed=0, still_held=True)
-            continue
+    for outbox in held or target.channels:
         try:
             results[outbox] = lift_hold(
-                connection, scope, value, by=by, reason=reason, starts_at=starts_at, kind=kind, outbox=outbox
+                connection,
+                scope,
+                value,
+                by=by,
+                reason=reason,
+                starts_at=starts_at,
+                kind=kind,
+                covers_both_channels=target.covers_both_channels,
+                outbox=outbox,
             )
         except NotFoundError as error:
             errors.append(error)
     if not results:
         raise errors[0]
+    if events_stay_held:
+        results.setdefault(EVENTS, ResumeResult(freed=0, still_held=True))
     return results
 
 
@@ -193,24 +238,20 @@ def describe_resumes(target: Target, results: Mapping[Outbox, ResumeResult]) -> 
     return [f"{target.describe([outbox])} {result.describe(outbox)}" for outbox, result in results.items()]
 
 
-def _list_held_channels(connection: Connection[Any], target: Target, kinds: Collection[str]) -> list[Outbox]:
-    """Return the channels in which all messages, or the account's, have an active hold of one of these kinds."""
+def _find_active_holds(
+    connection: Connection[Any], target: Target, kinds: Collection[str]
+) -> tuple[list[Outbox], bool]:
+    """Look for active holds of these kinds on all messages, or on the account's.
+
+    Returns the channels that have one which the target covers, and whether the events have one which it does not.
+    """
     if target.scope not in _SHARED_SCOPES:
-        return []
+        return [], False
     account = target.value if target.scope == HoldScope.ACCOUNT else None
-    return [
-        outbox
+    found = {
+        (outbox.name, target.covers_both_channels and is_for_events_only(hold, outbox))
         for outbox in target.channels
-        if any(
-            hold.active and hold.kind in kinds and (account is not None or hold.scope == HoldScope.ALL)
-            for hold in list_holds(connection, outbox, account=account)
-        )
-    ]
-
-
-def _list_covered_channels(connection: Connection[Any], target: Target) -> Sequence[Outbox]:
-    """Return the target's channels. One that covers both leaves out the events if they have a pause of their own."""
-    if len(target.channels) == 1:
-        return target.channels
-    of_events = find_active_pause(connection, EVENTS, target.scope, target.value)
-    return (MAIL,) if of_events and not of_events.covers_both_channels else target.channels
+        for hold in list_holds(connection, outbox, account=account)
+        if hold.active and hold.kind in kinds and (account is not None or hold.scope == HoldScope.ALL)
+    }
+    return [outbox for outbox in target.channels if (outbox.name, False) in found], (EVENTS.name, True) in found

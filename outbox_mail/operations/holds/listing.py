@@ -91,6 +91,11 @@ def list_shared_holds(connection: Connection[Any], outbox: Outbox = MAIL) -> lis
     return _select_holds(connection, outbox, f"{IS_REPORTED} AND NOT {IS_ACCOUNT_HOLD}")
 
 
+def is_for_events_only(hold: Hold, outbox: Outbox) -> bool:
+    """Return whether an operator made this pause or window with a command for events."""
+    return outbox.has_destinations and HoldKind(hold.kind).is_deliberate and not hold.covers_both_channels
+
+
 def find_active_pause(connection: Connection[Any], outbox: Outbox, scope: str, value: str) -> Hold | None:
     """Return the pause that is in effect for exactly this scope and value, if there is one."""
     with open_tolerant_cursor(connection, class_row(Hold)) as cursor:

@@ -1,7 +1,7 @@
 """Pause and resume delivery. A pause is stored as a *hold*, which delays messages without using up their attempts."""
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -157,6 +157,17 @@ def expire_pause(connection: Connection[Any], outbox: Outbox, hold: Hold) -> Non
     connection.execute(f"UPDATE {outbox.holds} SET until = now() WHERE id = %s", [hold.id])
 
 
+def extend_pause(connection: Connection[Any], outbox: Outbox, hold: Hold, *, by: str, until: datetime | None) -> None:
+    """Make an active pause last at least until the given time, or until it is resumed. It keeps its reason."""
+    extended = connection.execute(
+        f"""UPDATE {outbox.holds} SET until = %(until)s
+            WHERE id = %(id)s AND until < coalesce(%(until)s::timestamptz, 'infinity')""",
+        {"id": hold.id, "until": until},
+    )
+    if extended.rowcount:
+        _add_audit_entry(connection, outbox, "change", replace(hold, held_by=validate_actor(by), until=until))
+
+
 def resolve_hold_value(outbox: Outbox, scope: str, value: str, account: str | None) -> str:
     """Return the value to store for a name. Raises ``UsageError`` if it has an account, but is no ordering key."""
     if account is None:
@@ -188,12 +199,14 @@ def change_hold(
     reason: str | None = None,
     until: Moment | None = None,
     starts_at: datetime | None = None,
+    covers_both_channels: bool = False,
     outbox: Outbox = MAIL,
 ) -> Hold:
     """Change the reason or end time of a pause or maintenance window, and return the updated hold.
 
     By default, the active or next scheduled hold is changed. Pass ``starts_at`` to select a hold by its start time.
     A duration passed as ``until`` is counted from now or from the start time, whichever is later.
+    With ``covers_both_channels``, the events' own holds are ignored. Without it, a changed hold becomes their own.
 
     Raises ``NotFoundError`` if there is no such hold, and ``UsageError`` if the end time is in the past.
     """
@@ -209,13 +222,16 @@ def change_hold(
         "starts_at": starts_at,
         "reason": reason,
         "held_by": validate_actor(by),
+        "covers_both_channels": covers_both_channels,
         **build_timestamp_parameters("until", until, future=True),
     }
+    lookup = _build_pause_lookup_sql(outbox, covers_both_channels=covers_both_channels)
     with connection.transaction(), open_tolerant_cursor(connection, class_row(Hold)) as cursor:
         changed = cursor.execute(
             f"""UPDATE {outbox.holds} h
-                SET until = {ends}, reason = coalesce(%(reason)s, h.reason), held_by = %(held_by)s
-                WHERE h.id = ({_build_pause_lookup_sql(outbox)} FOR UPDATE)
+                SET until = {ends}, reason = coalesce(%(reason)s, h.reason), held_by = %(held_by)s,
+                    covers_both_channels = %(covers_both_channels)s
+                WHERE h.id = ({lookup} FOR UPDATE)
                 RETURNING {HOLD_COLUMNS}""",
             parameters,
         ).fetchone()
@@ -243,12 +259,20 @@ def get_scheduled_start(
     return row.starts_at if row else None
 
 
-def _build_pause_lookup_sql(outbox: Outbox) -> str:
+def _build_pause_lookup_sql(outbox: Outbox, *, covers_both_channels: bool = False) -> str:
     """Return a query for the id of the active pause, falling back to the next scheduled pause."""
     return f"""SELECT h.id FROM {outbox.holds} h
         WHERE h.scope = %(scope)s AND h.value = %(value)s AND {IS_DELIBERATE}
             AND h.held_by <> '{HELD_BY_DESTINATIONS_FILE}' AND NOT {IS_EXPIRED} AND {_STARTS_IN_MINUTE}
+            AND {_build_is_addressed_sql(outbox, covers_both_channels=covers_both_channels)}
         ORDER BY h.starts_at NULLS FIRST, h.id LIMIT 1"""
+
+
+def _build_is_addressed_sql(outbox: Outbox, *, covers_both_channels: bool) -> str:
+    """Return the condition that a command applies to the hold ``h``. This is ``is_for_events_only()`` negated."""
+    if covers_both_channels and outbox.has_destinations:
+        return f"(h.covers_both_channels IS TRUE OR NOT {IS_DELIBERATE})"
+    return "true"
 
 
 def resume(
@@ -302,6 +326,7 @@ def lift_hold(
     starts_at: datetime | None = None,
     kind: str | None = None,
     only: Hold | None = None,
+    covers_both_channels: bool = False,
     outbox: Outbox = MAIL,
 ) -> ResumeResult:
     """End a hold (a pause, maintenance window or open circuit breaker) and release its waiting messages.
@@ -309,7 +334,8 @@ def lift_hold(
     The name of an account, provider or destination also covers all of its accounts' circuit breakers. If no hold is
     active, the maintenance windows that operators have scheduled are cancelled instead. The optional
     arguments restrict the call to a start time (``starts_at``), a type of hold (``kind``) or one result of
-    ``list_holds()`` (``only``). An interrupted call can safely be repeated.
+    ``list_holds()`` (``only``). With ``covers_both_channels``, the events' own holds are left. An interrupted call can
+    safely be repeated.
 
     Raises ``NotFoundError`` if there is no such hold, and ``OutboxMailError`` if messages stay locked for 10
     seconds.
@@ -326,6 +352,7 @@ def lift_hold(
         )
         parameters = {"starts_at": starts_at, "kind": kind}
     parameters.update(scope=scope, value=value)
+    selected += f" AND {_build_is_addressed_sql(outbox, covers_both_channels=covers_both_channels)}"
     with connection.transaction():
         # A worker locks a provider's record before its circuit breaker, so the opposite order could deadlock.
         if kind in {None, HoldKind.BREAKER} and (account := get_hold_account(scope, value)):

@@ -96,8 +96,8 @@ def test_printed_commands_keep_the_pauses_of_the_backup(connection, run, paused)
         pause(connection, "all", by="bo", reason="wrong prices", outbox=outbox)
         connection.execute(f"UPDATE {outbox.holds} SET until = now() + interval '1 hour'")
 
-    printed = run("restored").out
     report = run("restored", "--json").json
+    printed = run("restored").out
 
     kept = {name: (hold["reason"], hold["held_by"], hold["until"]) for name, hold in report["kept_pauses"].items()}
     assert kept == {outbox.name: ("wrong prices", "bo", None) for outbox in paused}
