@@ -5,8 +5,9 @@ have pauses and windows of their own, which only a command for events shortens o
 """
 
 import shlex
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from psycopg import Connection
@@ -55,6 +56,10 @@ class Target(NamedTuple):
     def channels(self) -> Sequence[Outbox]:
         """The channels that the target covers."""
         return (MAIL, EVENTS) if self.covers_both_channels else (self.outbox,)
+
+    def leaves_alone(self, hold: Hold, outbox: Outbox) -> bool:
+        """Return whether the hold is the events' own, and the target is both channels."""
+        return self.covers_both_channels and is_for_events_only(hold, outbox)
 
     def describe(self, channels: Collection[Outbox]) -> str:
         """Return a singular phrase for the target's messages in the given channels."""
@@ -162,27 +167,10 @@ def change_target(
     starts_at: datetime | None,
 ) -> dict[Outbox, Hold]:
     """Apply ``change_hold()`` to the target's channels in one transaction, and return the changed holds."""
-    scope, value, _ = target
-    holds, errors = {}, []
+    change = partial(change_hold, by=by, reason=reason, until=until, starts_at=starts_at)
     with connection.transaction():
-        held, _ = _find_active_holds(connection, target, () if starts_at else (HoldKind.PAUSE, HoldKind.MAINTENANCE))
-        for outbox in held or target.channels:
-            try:
-                holds[outbox] = change_hold(
-                    connection,
-                    scope,
-                    value,
-                    by=by,
-                    reason=reason,
-                    until=until,
-                    starts_at=starts_at,
-                    covers_both_channels=target.covers_both_channels,
-                    outbox=outbox,
-                )
-            except NotFoundError as error:
-                errors.append(error)
-        if not holds:
-            raise errors[0]
+        active = [] if starts_at else _list_active_holds(connection, target, [HoldKind.PAUSE, HoldKind.MAINTENANCE])
+        holds = _apply_to_channels(connection, target, change, _list_held_channels(target, active) or target.channels)
         if until is not None:
             _extend_kept_pause(connection, target, holds, by)
     return holds
@@ -202,32 +190,18 @@ def resume_target(
     Scheduled windows are cancelled only if no channel is held. Raises ``NotFoundError`` if there is nothing to end, and
     ``RefusedError`` if the only hold is the events' own pause.
     """
-    scope, value, _ = target
     kinds = [kind] if kind else list(HoldKind)
-    held, events_stay_held = _find_active_holds(connection, target, () if starts_at else kinds)
+    active = [] if starts_at else _list_active_holds(connection, target, kinds)
+    held = _list_held_channels(target, active)
+    events_stay_held = any(target.leaves_alone(hold, outbox) for outbox, hold in active)
     if events_stay_held and not held:
-        command = format_command(EVENTS, shlex.join(filter(None, ["resume", scope, value])))
-        raise RefusedError(f"email is not paused, and {target.describe([EVENTS])} has a pause of its own").with_advice(
+        name = shlex.quote(target.value) if target.value else ""
+        command = format_command(EVENTS, f"resume {target.scope} {name}".rstrip())
+        raise RefusedError(f"{target.describe([EVENTS])} has a pause of its own").with_advice(
             cli=f"To end that pause, use {command}", console="End that pause on the Pauses page"
         )
-    results, errors = {}, []
-    for outbox in held or target.channels:
-        try:
-            results[outbox] = lift_hold(
-                connection,
-                scope,
-                value,
-                by=by,
-                reason=reason,
-                starts_at=starts_at,
-                kind=kind,
-                covers_both_channels=target.covers_both_channels,
-                outbox=outbox,
-            )
-        except NotFoundError as error:
-            errors.append(error)
-    if not results:
-        raise errors[0]
+    lift = partial(lift_hold, by=by, reason=reason, starts_at=starts_at, kind=kind)
+    results = _apply_to_channels(connection, target, lift, held or target.channels)
     if events_stay_held:
         results.setdefault(EVENTS, ResumeResult(freed=0, still_held=True))
     return results
@@ -238,20 +212,39 @@ def describe_resumes(target: Target, results: Mapping[Outbox, ResumeResult]) -> 
     return [f"{target.describe([outbox])} {result.describe(outbox)}" for outbox, result in results.items()]
 
 
-def _find_active_holds(
-    connection: Connection[Any], target: Target, kinds: Collection[str]
-) -> tuple[list[Outbox], bool]:
-    """Look for active holds of these kinds on all messages, or on the account's.
+def _apply_to_channels[T](
+    connection: Connection[Any], target: Target, operation: Callable[..., T], channels: Sequence[Outbox]
+) -> dict[Outbox, T]:
+    """Return the operation's result in each channel that has a hold. Raises ``NotFoundError`` if none has."""
+    results, errors = {}, []
+    for outbox in channels:
+        try:
+            results[outbox] = operation(
+                connection, target.scope, target.value, covers_both_channels=target.covers_both_channels, outbox=outbox
+            )
+        except NotFoundError as error:
+            errors.append(error)
+    if not results:
+        raise errors[0]
+    return results
 
-    Returns the channels that have one which the target covers, and whether the events have one which it does not.
-    """
+
+def _list_active_holds(
+    connection: Connection[Any], target: Target, kinds: Collection[str]
+) -> list[tuple[Outbox, Hold]]:
+    """Return the active holds of these kinds on all messages, or on the account's, each with its channel."""
     if target.scope not in _SHARED_SCOPES:
-        return [], False
+        return []
     account = target.value if target.scope == HoldScope.ACCOUNT else None
-    found = {
-        (outbox.name, target.covers_both_channels and is_for_events_only(hold, outbox))
+    return [
+        (outbox, hold)
         for outbox in target.channels
         for hold in list_holds(connection, outbox, account=account)
         if hold.active and hold.kind in kinds and (account is not None or hold.scope == HoldScope.ALL)
-    }
-    return [outbox for outbox in target.channels if (outbox.name, False) in found], (EVENTS.name, True) in found
+    ]
+
+
+def _list_held_channels(target: Target, active: Collection[tuple[Outbox, Hold]]) -> list[Outbox]:
+    """Return the channels that have an active hold which a command for the target may change."""
+    held = [outbox for outbox, hold in active if not target.leaves_alone(hold, outbox)]
+    return [outbox for outbox in target.channels if outbox in held]

@@ -269,7 +269,7 @@ def _build_pause_lookup_sql(outbox: Outbox, *, covers_both_channels: bool = Fals
 
 
 def _build_is_addressed_sql(outbox: Outbox, *, covers_both_channels: bool) -> str:
-    """Return the condition that a command applies to the hold ``h``. This is ``is_for_events_only()`` negated."""
+    """Return the condition that a command may change the hold ``h``. One for both channels skips the events' own."""
     if covers_both_channels and outbox.has_destinations:
         return f"(h.covers_both_channels IS TRUE OR NOT {IS_DELIBERATE})"
     return "true"
