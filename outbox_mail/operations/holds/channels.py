@@ -198,7 +198,8 @@ def resume_target(
         name = shlex.quote(target.value) if target.value else ""
         command = format_command(EVENTS, f"resume {target.scope} {name}".rstrip())
         raise RefusedError(f"{target.describe([EVENTS])} has a pause of its own").with_advice(
-            cli=f"To end that pause, use {command}", console="End that pause on the Pauses page"
+            cli=f"To cancel a planned window, pass its start time with --from. To end that pause, use {command}",
+            console="End that pause on the Pauses page",
         )
     lift = partial(lift_hold, by=by, reason=reason, starts_at=starts_at, kind=kind)
     results = _apply_to_channels(connection, target, lift, held or target.channels)

@@ -206,7 +206,8 @@ def change_hold(
 
     By default, the active or next scheduled hold is changed. Pass ``starts_at`` to select a hold by its start time.
     A duration passed as ``until`` is counted from now or from the start time, whichever is later.
-    With ``covers_both_channels``, the events' own holds are ignored. Without it, a changed hold becomes their own.
+    With ``covers_both_channels``, the events' own holds are ignored. Without it, a changed hold becomes their own,
+    unless it lets high-priority messages through: their own pause always stops everything.
 
     Raises ``NotFoundError`` if there is no such hold, and ``UsageError`` if the end time is in the past.
     """
@@ -230,7 +231,7 @@ def change_hold(
         changed = cursor.execute(
             f"""UPDATE {outbox.holds} h
                 SET until = {ends}, reason = coalesce(%(reason)s, h.reason), held_by = %(held_by)s,
-                    covers_both_channels = %(covers_both_channels)s
+                    covers_both_channels = %(covers_both_channels)s OR h.allow_high_priority
                 WHERE h.id = ({lookup} FOR UPDATE)
                 RETURNING {HOLD_COLUMNS}""",
             parameters,

@@ -100,3 +100,22 @@ def test_application_does_not_take_over_a_pause_of_events(run, connection, datab
     assert count_hours_left(connection) is None
     run("resume account acme")
     assert list_reasons(connection, EVENTS) == ["erp"]
+
+
+def test_full_pause_stops_urgent_events_after_a_change_to_a_partial_one(run, connection, database_url):
+    pause_account("acme", reason="unpaid", allow_high_priority=True, database_url=database_url)
+    run("events pause account acme --change", "still unpaid")
+
+    pause_account("acme", reason="abuse", database_url=database_url)
+
+    assert [hold.allow_high_priority for hold in list_holds(connection, EVENTS)] == [False]
+
+
+def test_refusal_says_how_to_cancel_a_planned_window(run, connection):
+    run("events pause all", "erp")
+    run("pause all --from 2199-01-01 --until 1h", "move")
+
+    assert "--from" in run("resume all", code=1).err
+    run("resume all --from 2199-01-01")
+
+    assert [list_reasons(connection, outbox) for outbox in (MAIL, EVENTS)] == [[], ["erp"]]
