@@ -133,7 +133,15 @@ REPLACED_AFTER_SKIP: Final = " after it was skipped"
 POSTPONED_CODE: Final = "event_postponed"
 """The error code of an event delivery whose function raised ``PostponeEvent``."""
 
-DISMISSED_CODES: Final = (*OPERATOR_ACTION_CODES, APPLICATION_CANCEL_CODE, REPLACED_CODE)
+UNSUBSCRIBED_CODE: Final = "unsubscribed"
+"""The error code of an email whose recipient has unsubscribed from its category."""
+
+CATEGORY_PATTERN: Final = "[a-z0-9][a-z0-9._-]*"
+"""A regular expression for a category. It has no capitals, so that a choice cannot miss another spelling."""
+
+MAX_CATEGORY_CHARS: Final = 100
+
+DISMISSED_CODES: Final = (*OPERATOR_ACTION_CODES, APPLICATION_CANCEL_CODE, REPLACED_CODE, UNSUBSCRIBED_CODE)
 """The error codes of FAILED messages that were stopped on purpose, and so are not failures."""
 
 REFUSED_RECIPIENT_CODES: Final = ("recipients_refused", "suppressed")

@@ -21,6 +21,7 @@ from outbox_mail.config.environment import (
 )
 from outbox_mail.config.feedback_secrets import parse_feedback_secrets
 from outbox_mail.config.secret_files import SUFFIX, read_secret
+from outbox_mail.config.unsubscribe_url import normalize_unsubscribe_url
 from outbox_mail.config.validation import describe_validation_error
 from outbox_mail.constants import (
     MAX_ATTACHMENT_BYTES,
@@ -144,9 +145,8 @@ class Settings(BaseSettings):
     feedback_sns_topics: CommaSeparated = Field(
         (), description="ARNs of the Amazon SNS topics whose subscriptions the API confirms"
     )
-    feedback_events: bool = Field(False, description="whether feedback emits mail.bounced and mail.complained events")
-    suppression: bool = Field(
-        False, description="whether hard bounces and complaints suppress further email to the address"
+    unsubscribe_url: str = Field(
+        "", description="public URL of the unsubscribe page, such as https://shop.example/unsubscribe/"
     )
     attachment_stores: CommaSeparated = Field(
         (), description="allowed attachment locations, such as file:///folder or s3://bucket/prefix"
@@ -411,6 +411,11 @@ class Settings(BaseSettings):
     def _validate_feedback_secrets(cls, value: SecretStr) -> SecretStr:
         parse_feedback_secrets(value.get_secret_value())
         return value
+
+    @field_validator("unsubscribe_url")
+    @classmethod
+    def _validate_unsubscribe_url(cls, value: str) -> str:
+        return value and normalize_unsubscribe_url(value)
 
     @field_validator("message_id_domain")
     @classmethod

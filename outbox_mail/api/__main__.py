@@ -50,9 +50,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             sources = settings.templates if needs_templates else settings.template_sources
             places = open_template_sources(sources, DatabaseSource(database.reading_connection))
             templates = Templates(places, default_locale=settings.default_locale)
-        service = ApiService(
-            database, templates, suppression=settings.suppression, feedback_events=settings.feedback_events
-        )
+        service = ApiService(database, templates)
         listener = open_listening_socket(options.host, options.port)
     except OutboxMailError as error:
         print(f"outbox-mail: {error}", file=sys.stderr)  # noqa: T201 - command output

@@ -59,7 +59,6 @@ from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.db.read_only import READ_ONLY, is_database_read_only, is_read_only_error
 from outbox_mail.outbox.db.timeouts import set_transaction_parameters
 from outbox_mail.outbox.message_state import MessageState
-from outbox_mail.outbox.process_registry import has_suppressing_worker
 
 RETRY_AFTER_SECONDS: Final = 5
 _CANCEL_LOCK_TIMEOUT: Final = "1s"
@@ -74,19 +73,10 @@ class ApiService:
     """The thread-safe database operations that the API endpoints call.
 
     Methods raise ``ApiProblem`` on failure. ``templates`` is None if no API client is allowed to send email.
-    ``suppression`` and ``feedback_events`` are the settings that decide the effects of delivery feedback.
     """
 
-    def __init__(
-        self,
-        database: Database,
-        templates: Templates | None,
-        *,
-        suppression: bool = False,
-        feedback_events: bool = False,
-    ) -> None:
+    def __init__(self, database: Database, templates: Templates | None) -> None:
         self._database, self._templates = database, templates
-        self._suppression, self._feedback_events = suppression, feedback_events
         self._is_schema_supported = False
 
     def enqueue(self, caller: ApiCaller, payload: Any) -> list[UUID]:
@@ -124,8 +114,7 @@ class ApiService:
     def record_feedback(self, provider: str, feedback: Sequence[Feedback]) -> RecordedFeedback:
         """Store a provider's delivery feedback and commit."""
         with _translate_errors(), self._connect_to_supported_schema() as connection:
-            suppress = self._suppression or has_suppressing_worker(connection)
-            return record_feedback(connection, provider, feedback, suppress=suppress, emit_events=self._feedback_events)
+            return record_feedback(connection, provider, feedback)
 
     def get_message(self, caller: ApiCaller, id_: str, account: str | None = None) -> dict[str, Any]:
         """Return the message with this id. Raises ``ApiProblem`` (404) if this API client did not enqueue it."""

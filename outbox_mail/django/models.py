@@ -185,6 +185,16 @@ class OutboxSuppression(OutboxModel):
         default_permissions = ()
 
 
+class OutboxSubscription(OutboxModel):
+    """A person's unsubscribe link and choice for one category."""
+
+    token = models.UUIDField(primary_key=True)
+
+    class Meta(OutboxModel.Meta):
+        db_table = "email_subscriptions"
+        default_permissions = ()
+
+
 class OutboxRetentionProgress(OutboxModel):
     """The position up to which a template's retention period has been applied."""
 

@@ -54,8 +54,6 @@ class SuppressionScreen:
     database: Database
     get_manifest: Callable[[Message], Manifest]
     """Returns the template settings that apply to an email."""
-    suppress: bool
-    """Whether the suppression list is enforced."""
     record_bounces: Callable[[Connection[Any], str, Sequence[Feedback]], object]
     """Records a provider's hard bounces. It is passed in because it can emit events, which are another channel."""
 
@@ -66,8 +64,6 @@ class SuppressionScreen:
 
         The envelope is checked, so a staging redirect has already been applied. The headers stay unchanged.
         """
-        if not self.suppress:
-            return prepared, {}
         keys = {address: normalize_recipient(address) for address in prepared.recipients}
         reasons = row.get("suppressions") or {}
         unchecked = [key for key in keys.values() if key not in reasons]

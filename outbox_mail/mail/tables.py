@@ -106,6 +106,11 @@ def _build_mail_columns() -> list[Column[Any]]:
             Boolean,
             comment="True if an email without a template is part of a mailing, which takes turns with single emails",
         ),
+        Column(
+            "category",
+            Text,
+            comment="The kind of optional email from which the recipient can unsubscribe; NULL if there is none",
+        ),
     ]
 
 
@@ -417,5 +422,31 @@ email_suppressions: Final = Table(
     Column("source", Text, nullable=False, comment="The provider or operation that added the address"),
     Column("created_at", DateTime(timezone=True), nullable=False, server_default=func.now()),
     CheckConstraint("reason IN ('hard_bounce', 'complaint', 'manual')", name="email_suppressions_reason_check"),
-    comment="The addresses that receive no email while suppression is turned on",
+    comment="The addresses that receive no email, or no optional email",
 )
+
+email_subscriptions: Final = Table(
+    "email_subscriptions",
+    metadata,
+    Column("address", Text, primary_key=True, comment="The address in lowercase, with an ASCII domain"),
+    Column(
+        "account",
+        Text,
+        primary_key=True,
+        server_default="",
+        comment="The account that sends the category; empty if there is none",
+    ),
+    Column("category", Text, primary_key=True),
+    Column(
+        "token",
+        Uuid,
+        nullable=False,
+        server_default=func.gen_random_uuid(),
+        comment="The secret at the end of the link",
+    ),
+    Column("unsubscribed_at", DateTime(timezone=True), comment="When the person unsubscribed; NULL if subscribed"),
+    Column("created_at", DateTime(timezone=True), nullable=False, server_default=func.now()),
+    Index("email_subscriptions_token", "token", unique=True),
+    comment="The unsubscribe link and the choice of each address, account and category",
+)
+"""Retention deletes none of these rows, because a link must outlive its email."""

@@ -78,10 +78,12 @@ class MessageState(StrEnum):
     """Failed, and then skipped by an operator so that later events could be delivered."""
     REPLACED = "replaced", Status.FAILED, Tone.NEUTRAL
     """An event that was waiting or had failed when a later event replaced it."""
+    UNSUBSCRIBED = "unsubscribed", Status.FAILED, Tone.NEUTRAL
+    """An email that was not sent, because its recipient had unsubscribed from its category."""
 
     @property
     def is_dismissed(self) -> bool:
-        """Whether the message is FAILED but needs no review, because an operator or the application dealt with it."""
+        """Whether the message is FAILED but needs no review, because it was stopped on purpose."""
         return self.status is Status.FAILED and self is not MessageState.FAILED
 
     @property

@@ -67,7 +67,7 @@ from outbox_mail.outbox.limits.rate_limiter import RateLimiter
 from outbox_mail.outbox.limits.rate_limits import RateLimits, SendLimit
 from outbox_mail.outbox.limits.throttled_calls import ThrottledCalls
 from outbox_mail.outbox.policy.model import ProbePolicy
-from outbox_mail.outbox.process_registry import ACCOUNT_PROVIDER, EVENT_MODE, LIMIT_KEYS, PROVIDERS, SUPPRESSION
+from outbox_mail.outbox.process_registry import ACCOUNT_PROVIDER, EVENT_MODE, LIMIT_KEYS, PROVIDERS
 from outbox_mail.outbox.records import Outbox
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import Settings
@@ -147,10 +147,8 @@ def build_email_delivery(
         template_hook=settings.template_hook,
         template_grace_seconds=settings.template_grace_seconds,
         requires_sender=is_sender_missing(settings, (provider.name for provider in providers)),
-        outbox=SCREENED_MAIL if settings.suppression else MAIL,
+        outbox=SCREENED_MAIL,
     )
-    record_bounces = partial(record_feedback, suppress=settings.suppression, emit_events=settings.feedback_events)
-    screen = SuppressionScreen(database, mail.get_manifest, settings.suppression, record_bounces)
     return DeliveryPipeline(
         channel=mail,
         budget=mail.budget,
@@ -161,7 +159,7 @@ def build_email_delivery(
         deadline_seconds=settings.send_deadline_seconds,
         send_within_seconds=settings.send_within_seconds,
         countdowns=countdowns,
-        screen=screen if settings.suppression or settings.feedback_events else None,
+        screen=SuppressionScreen(database, mail.get_manifest, record_feedback),
         account_guard=AccountFunctionGuard(plan_account_functions(settings), database),
         span=partial(_start_tracing_span, MAIL),
         staging=staging.rule if staging else None,
@@ -372,7 +370,6 @@ def build_heartbeat_details(settings: Settings) -> dict[str, Any]:
         **({ACCOUNT_PROVIDER: settings.account_provider} if settings.uses_account_provider else {}),
         **({"staging": staging.rule} if staging else {}),
         **({EVENT_MODE: mode} if (mode := get_event_mode(settings)) else {}),
-        **({SUPPRESSION: True} if config and settings.suppression else {}),
     }
 
 

@@ -26,7 +26,7 @@ from outbox_mail.outbox.quoted_text import mask_unfamiliar_words
 from outbox_mail.text import MAX_REPLY_CHARS, make_printable
 
 _SUPPRESSING_KINDS: Final = (FeedbackKind.COMPLAINT, FeedbackKind.HARD_BOUNCE)
-"""The kinds that suppress an address, weakest first. Essential emails ignore a complaint."""
+"""The kinds that suppress an address, weakest first. A complaint stops only optional email."""
 _REPORTED_KINDS: Final = frozenset({*_SUPPRESSING_KINDS, FeedbackKind.SOFT_BOUNCE})
 
 _LOCK_COUNT: Final = 32
@@ -69,14 +69,12 @@ class StoredFeedback(NamedTuple):
     account: str | None = None
 
 
-def store_feedback(
-    connection: Connection[Any], provider: str, feedback: Iterable[Feedback], *, suppress: bool
-) -> list[StoredFeedback]:
+def store_feedback(connection: Connection[Any], provider: str, feedback: Iterable[Feedback]) -> list[StoredFeedback]:
     """Store notifications in one READ COMMITTED transaction, and return those that were not duplicates.
 
-    If ``suppress`` is true, the first hard bounce or complaint for an email and recipient suppresses the address. A
-    complaint about an account's email suppresses it only for that account. Later reports do nothing, so they cannot
-    undo an operator's removal. Concurrent calls are safe.
+    The first hard bounce or complaint for an email and recipient suppresses the address. A complaint about an account's
+    email suppresses it only for that account. Later reports do nothing, so they cannot undo an operator's removal.
+    Concurrent calls are safe.
     """
     now = datetime.now(UTC)
     unique: dict[tuple[str, str, str], Feedback] = {}
@@ -103,7 +101,7 @@ def store_feedback(
             reported |= reports
             entity, account = (email.entity, email.account) if email else (None, None)
             stored.append(StoredFeedback(each, entity, is_first, suppressed=False, account=account))
-        return _suppress_recipients(connection, provider, stored) if suppress else stored
+        return _suppress_recipients(connection, provider, stored)
 
 
 def _get_key(feedback: Feedback) -> tuple[str, str, str]:

@@ -50,6 +50,7 @@ _ROUTES: Final = ("outbox_event_routes",)
 _REMOTE_IDS: Final = ("outbox_event_remote_ids",)
 _FEEDBACK: Final = ("email_feedback",)
 _SUPPRESSIONS: Final = ("email_suppressions",)
+_SUBSCRIPTIONS: Final = ("email_subscriptions",)
 _ATTACHMENTS: Final = ("email_outbox_files",)
 ALL_SEQUENCES: Final = f"SEQUENCE {', '.join(SEQUENCE_COLUMNS)}"
 _SEARCH: Final = ("email_search", "email_search_progress")
@@ -86,7 +87,7 @@ _STATE_COLUMNS: Final = (
     "refund_claim",
     "account",
 )
-_EMAIL_COLUMNS: Final = ("template", "template_version", "is_mailing")
+_EMAIL_COLUMNS: Final = ("template", "template_version", "is_mailing", "category")
 _DELIVERY_COLUMNS: Final = (
     "event_id",
     "destination",
@@ -260,13 +261,14 @@ _PRODUCER: Final = (
     _INSERT_EMAIL,
     Grant("INSERT", _ATTACHMENTS, ("id", "content")),
     # Needed to recognise a repeated request by its idempotency key, and for the addresses in an email's status.
-    Grant(_READ, (MAIL.table,), ("id", "idempotency_key", "template", "to", "cc", "bcc")),
+    Grant(_READ, (MAIL.table,), ("id", "idempotency_key", "template", "category", "to", "cc", "bcc")),
     Grant("INSERT", ("outbox_events",), (*_EMIT_COLUMNS, "data")),
     Grant(_READ, ("outbox_events",), ("id", "idempotency_key", "type", "entity_type", "entity_id", "account")),
     Grant(_READ_WRITE, ("outbox_event_entities",)),
     Grant(_READ, ("outbox_relay_state",)),
     Grant("USAGE", (f"SEQUENCE {ORDERING_SEQUENCE}",)),
-    Grant(_ALL, ("outbox_inbox",)),
+    Grant(_ALL, ("outbox_inbox", *_SUPPRESSIONS)),
+    Grant(_READ_WRITE, _SUBSCRIPTIONS),
     *_READ_STATUSES,
 )
 
@@ -339,6 +341,7 @@ _WORKER: Final = (
     Grant(_READ, (*_STORED_TEMPLATES, "outbox_relay_state", VERSION_TABLE)),
     *_RECORD_FEEDBACK,
     Grant("DELETE", _FEEDBACK),
+    Grant(_READ_INSERT, _SUBSCRIPTIONS),
     # Needed to emit mail.bounced when an SMTP server rejects an unknown recipient.
     Grant("INSERT", ("outbox_events",), (*_EMIT_COLUMNS, "data")),
     Grant(_READ_WRITE, ("outbox_event_entities",)),
@@ -360,6 +363,8 @@ _SUPPORT: Final = (
     _READ_URL_OWNERS,
     Grant(_READ, _REMOTE_IDS, _REMOTE_ID_COLUMNS),
     Grant(_READ, (*_FEEDBACK, *_SUPPRESSIONS)),
+    # With the token, support staff could change a person's choice.
+    Grant(_READ, _SUBSCRIPTIONS, ("address", "account", "category", "unsubscribed_at", "created_at")),
 )
 
 _CONSOLE: Final = (
@@ -439,13 +444,13 @@ _CONSOLE: Final = (
         ),
     ),
     Grant("INSERT", ("email_template_activations",)),
-    Grant(_ALL, (*_FEEDBACK, *_SUPPRESSIONS)),
+    Grant(_ALL, (*_FEEDBACK, *_SUPPRESSIONS, *_SUBSCRIPTIONS)),
 )
 
 DATABASE_ROLES: Final[Mapping[str, DatabaseRole]] = {
     "producer": DatabaseRole(
         "Your applications: `enqueue`, `emit`, `cancel`, the status calls, the calls on an account's remote ids, a "
-        "`Sync`, and the inbox for received events",
+        "`Sync`, suppressions, unsubscribing, and the inbox for received events",
         "cannot read parameters or event data, or change messages except by cancelling emails",
         (*_PRODUCER, *_SYNC),
         ("send-test",),

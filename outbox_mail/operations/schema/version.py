@@ -51,9 +51,13 @@ _MAILING_VERSION: Final = "0025"
 """The revision that gives mailings without a template a lane of their own."""
 _TURNS_VERSION: Final = "0026"
 """The revision that adds the index with which accounts take turns in routing."""
-LATEST_VERSION: Final = "0027"
+_OWN_NAMES_VERSION: Final = "0027"
+"""The revision from which entities and keys belong to their account."""
+_CATEGORY_VERSION: Final = "0028"
+"""The revision that adds ``category`` and the table of subscriptions."""
+LATEST_VERSION: Final = "0028"
 """The last revision that this release contains, which its services and commands require."""
-LATER_TABLES: Final = {"email_outbox_files": _ATTACHMENTS_VERSION}
+LATER_TABLES: Final = {"email_outbox_files": _ATTACHMENTS_VERSION, "email_subscriptions": _CATEGORY_VERSION}
 """Maps each table that is newer than ``TABLES_VERSION`` to the revision that creates it."""
 
 # Each table is checked, because one of them may have been recreated from the latest metadata.
@@ -82,6 +86,9 @@ _HAS_MAILING_INDEX_SQL: Final = """
 _HAS_TURNS_INDEX_SQL: Final = """
     SELECT true FROM pg_index JOIN pg_class c ON c.oid = indexrelid
     WHERE indrelid = to_regclass('outbox_events') AND c.relname = 'outbox_events_turns'"""
+_HAS_CATEGORY_SQL: Final = """
+    SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(table_name) AND attname = 'category')
+    FROM (VALUES ('email_messages'), ('email_messages_archive')) AS m (table_name)"""
 
 
 def find_newer_revision(applied: Sequence[str]) -> str | None:
@@ -175,6 +182,7 @@ def _find_index_revision(run_query: QueryRunner) -> str:
         _KEPT_KEYS_VERSION: any(run_query(_HAS_MAILING_INDEX_SQL)),
         _MAILING_VERSION: any(run_query(_HAS_TURNS_INDEX_SQL)),
         _TURNS_VERSION: any("all_accounts" in each for each in _read_function_source(run_query, V3_FUNCTION_NAME)),
+        _OWN_NAMES_VERSION: all(run_query(_HAS_CATEGORY_SQL)),
     }
     return next((revision for revision, is_past in is_superseded.items() if not is_past), LATEST_VERSION)
 

@@ -34,6 +34,7 @@ OBJECT_NAMES: Final = frozenset(
         "email_search_progress",
         "email_sent_template_files",
         "email_sent_templates",
+        "email_subscriptions",
         "email_suppressions",
         "email_template_activations",
         "email_template_files",
