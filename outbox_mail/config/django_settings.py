@@ -11,7 +11,7 @@ from typing import Any, Final
 lazy import difflib
 lazy from email.headerregistry import Address
 
-from outbox_mail.config.environment import DJANGO_SETTINGS, PREFIX
+from outbox_mail.config.environment import DJANGO_SETTINGS, PREFIX, REMOVED_SETTINGS
 from outbox_mail.errors import ConfigurationError
 lazy from outbox_mail.config.module_loader import add_working_directory_to_path
 
@@ -71,6 +71,8 @@ def check_django_setting_names(settings: Collection[str]) -> None:
         if (short := name.removeprefix(PREFIX)) not in known and name not in os.environ:
             close = difflib.get_close_matches(short, known, 1, cutoff=0.8)
             hint = f" Did you mean {PREFIX}{close[0]}?" if close else ""
+            if short in REMOVED_SETTINGS:
+                hint = f" Remove it, because {REMOVED_SETTINGS[short]}."
             problems.append(f"{name} in Django's settings: there is no such setting.{hint}")
     if problems:
         raise ConfigurationError(f"{' '.join(problems)} Fix the spelling, or use another prefix for your own settings.")

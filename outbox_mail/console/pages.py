@@ -171,7 +171,6 @@ class Console:
         self.template_watcher: TemplateWatcher | None = None
         """Set only under ``outbox-mail dev``."""
         self.runs = BulkJobRunner(settings.database_url.get_secret_value())
-        self._navigation = [link for link in NAVIGATION if settings.suppression or link.path != "/suppressions"]
         self._is_schema_supported = False
         self._pages = Environment(
             loader=FileSystemLoader(FOLDER),
@@ -278,7 +277,7 @@ class Console:
         html = self._pages.get_template(template).render(
             user=user,
             csrf=request.auth.csrf,
-            navigation=[link for link in self._navigation if user.role.includes(link.needs)],
+            navigation=[link for link in NAVIGATION if user.role.includes(link.needs)],
             here=request.url,
             top=request.top,
             notice=None if request.refused.problem else self.notices.find(request.query.get("told", "")),

@@ -54,7 +54,6 @@ def _show_list(request: PageRequest) -> Response:
         text=text,
         search=token,
         next=searches.put({"address": text, "after": found[_PAGE_SIZE - 1].key}) if has_more else "",
-        is_enforced=request.console.settings.suppression,
     )
 
 
@@ -80,7 +79,7 @@ def _submit_addition(request: PageRequest) -> Response:
         )
     notice = f"Added {added:,} of {_format_address_count(len(addresses))} to the list."
     if strengthened:
-        notice += f" Essential emails are now also blocked for {_format_address_count(strengthened)} already on it."
+        notice += f" All email is now stopped for {_format_address_count(strengthened)} already on it."
     return request.redirect(_PATH, notice)
 
 

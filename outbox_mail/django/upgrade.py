@@ -24,6 +24,7 @@ from outbox_mail.operations.schema.missing_tables import (
     list_missing_tables,
 )
 from outbox_mail.operations.schema.name_clashes import report_name_clashes
+from outbox_mail.operations.schema.old_suppressions import ALWAYS_APPLIED_VERSION, describe_old_suppressions
 from outbox_mail.operations.schema.plain_ids import CONVERSION_VERSION, check_plain_ids
 from outbox_mail.operations.schema.revisions import LOCK_TIMEOUT_SECONDS
 from outbox_mail.operations.schema.search_path import SET_FUNCTION_PATHS_SQL, enter_outbox_schema
@@ -144,6 +145,8 @@ def _upgrade(cursor: Any, version: str, *, since: str) -> None:
     run_query = partial(_fetch_column, cursor)
     if since < CONVERSION_VERSION <= version:
         check_plain_ids(cursor.execute, run_query)
+    if since and since < ALWAYS_APPLIED_VERSION <= version and (notice := describe_old_suppressions(run_query)):
+        sys.stdout.write(f"outbox_mail: {notice}\n")
     with report_name_clashes(run_query, ProgrammingError, since=since, version=version):
         cursor.execute(_build_upgrade_sql(f"{since or 'base'}:{version}"))
         cursor.execute(SET_FUNCTION_PATHS_SQL)

@@ -49,7 +49,7 @@ def consumer(
     ``name``
         The name under which the inbox records processed events. It must be unique and must never change: under a new
         name, redelivered events are processed again. It is not an event type: the destination's ``events`` key selects
-        the events, and must name a failure event, such as ``mail.failed``, exactly to receive it.
+        the events, and must name an event of the outbox, such as ``mail.failed``, exactly to receive it.
     ``database``
         The name of an environment variable that holds the database's URL, or a transaction factory. With a variable
         name, the function receives a psycopg ``Connection`` (an ``AsyncConnection`` for ``async def``). A factory, such

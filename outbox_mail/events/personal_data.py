@@ -9,12 +9,11 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.outbox.db.json import from_json
+from outbox_mail.outbox.records import RECIPIENT_EVENT_TYPES
 
 _SAMPLE_SIZE: Final = 1000
 _SCANNED_CHARS: Final = 65_536
 """The length of data that is searched in each event. Searching 1,000 events of 1 MB would exceed doctor's timeout."""
-_FEEDBACK_TYPES: Final = ("mail.bounced", "mail.complained")
-"""The outbox's own event types, whose purpose is to name a recipient."""
 _ADDRESS: Final = r"[\w.+-]@(?!\dx\.)[\w.-]+\.[A-Za-z]{2,}"
 """An email address pattern for both PostgreSQL and Python. It does not match file names such as ``logo@2x.png``."""
 
@@ -39,7 +38,7 @@ def find_event_types_with_email_addresses(connection: Connection[Any]) -> list[E
                     SELECT id, type, version, data FROM outbox_events ORDER BY id DESC LIMIT %s) latest
                 WHERE left(data::text, %s) ~ %s AND type <> ALL (%s) ORDER BY type, version, id DESC) examples
             ORDER BY type, version""",
-        [_SAMPLE_SIZE, _SCANNED_CHARS, _ADDRESS, list(_FEEDBACK_TYPES)],
+        [_SAMPLE_SIZE, _SCANNED_CHARS, _ADDRESS, list(RECIPIENT_EVENT_TYPES)],
     ).fetchall()
     return [
         EventTypeWithEmailAddresses(

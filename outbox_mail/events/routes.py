@@ -21,7 +21,7 @@ from outbox_mail.events.destinations.patterns import build_is_subscribed_sql, to
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.failure_events import SUBSCRIPTIONS_KEY
 from outbox_mail.outbox.process_registry import FRESH_SECONDS
-from outbox_mail.outbox.records import FAILURE_EVENT_TYPES
+from outbox_mail.outbox.records import OWN_EVENT_TYPES
 from outbox_mail.outbox.status import Status
 
 if TYPE_CHECKING:
@@ -225,9 +225,9 @@ def register_worker_routes(
             register_routes(connection, destinations)
     details: dict[str, Any] = {HEARTBEAT_KEY: compute_route_fingerprints(destinations)}
     patterns = {pattern for destination in destinations.values() for pattern in destination.events}
-    failure_types = sorted(patterns.intersection(FAILURE_EVENT_TYPES))
-    if failure_types:
-        details[SUBSCRIPTIONS_KEY] = failure_types
+    own_types = sorted(patterns.intersection(OWN_EVENT_TYPES))
+    if own_types:
+        details[SUBSCRIPTIONS_KEY] = own_types
     return details
 
 

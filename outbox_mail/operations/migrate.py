@@ -32,6 +32,7 @@ from outbox_mail.operations.schema.name_clashes import (
     find_name_clashes,
     format_name_clash_notice,
 )
+from outbox_mail.operations.schema.old_suppressions import ALWAYS_APPLIED_VERSION, describe_old_suppressions
 from outbox_mail.operations.schema.plain_ids import CONVERSION_VERSION, check_plain_ids
 from outbox_mail.operations.schema.revisions import (
     LOCK_TIMEOUT_SECONDS,
@@ -69,6 +70,8 @@ class SchemaState:
     pending: list[Revision]
     missing_tables: list[str]
     """The tables that do not exist although the migrations that create them have been applied."""
+    suppression_notice: str | None = None
+    """The size of a suppression list that takes effect with this upgrade."""
 
     @property
     def newer_revision(self) -> str | None:
@@ -136,6 +139,9 @@ def upgrade_schema(
         with _translate_errors(lock_timeout_seconds):
             if _includes_conversion(pending):
                 check_plain_ids(connection.exec_driver_sql, run_query, is_confirmed=convert_plain_ids)
+            # Counting first keeps the time short for which the migrations lock the tables.
+            takes_effect = any(revision.id == ALWAYS_APPLIED_VERSION for revision in pending)
+            suppression_notice = describe_old_suppressions(run_query) if applied and takes_effect else None
             if pending:
                 indexes = list_indexes_to_prebuild(run_query, pending)
                 if indexes:
@@ -158,7 +164,7 @@ def upgrade_schema(
             missing_tables = list_missing_tables(run_query)
             for statement in build_recreate_statements(run_query, missing_tables, applied):
                 connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
-        return SchemaState(applied, pending, missing_tables)
+        return SchemaState(applied, pending, missing_tables, suppression_notice)
 
 
 def _includes_conversion(pending: list[Revision]) -> bool:
@@ -185,6 +191,8 @@ def list_upgrade_notices(before: SchemaState) -> list[str]:
         notices.append(describe_newer_revision(before.newer_revision))
     if before.missing_tables:
         notices.append(describe_recreated_tables(before.missing_tables))
+    if before.suppression_notice:
+        notices.append(before.suppression_notice)
     return notices
 
 

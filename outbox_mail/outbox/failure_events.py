@@ -14,7 +14,7 @@ from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE, FOLLOWS_FAILURE_KEY,
 from outbox_mail.outbox.write.insert import build_notify_sql
 
 SUBSCRIPTIONS_KEY: Final = "failure_events"
-"""The key in a worker's heartbeat that lists the types of failure events that its destinations subscribe to."""
+"""The key in a worker's heartbeat that lists the outbox's own event types that its destinations name."""
 
 # PostgreSQL has uuidv7() only from version 18.
 _NEW_ID: Final = """(lpad(to_hex((extract(epoch FROM clock_timestamp()) * 1000)::bigint), 12, '0') || '7'
@@ -23,23 +23,26 @@ _HAS_ADDRESS: Final = "~ '@|%%40'"
 
 
 def has_failure_subscriber(connection: Connection[Any], event: FailureEventSql | None) -> bool:
-    """Return whether an active route names the failure event exactly.
+    """Return whether the channel has this failure event, and a destination subscribes to it."""
+    return event is not None and has_subscriber(connection, event.type)
+
+
+def has_subscriber(connection: Connection[Any], type_: str) -> bool:
+    """Return whether an active route names one of the outbox's own event types exactly.
 
     If the routes table is locked or forbidden, the workers' heartbeats decide, so that email never waits for it.
     """
-    if event is None:
-        return False
     try:
         with connection.transaction():
             connection.execute("LOCK TABLE outbox_event_routes IN ACCESS SHARE MODE NOWAIT")
             subscribers = connection.execute(
                 "SELECT FROM outbox_event_routes WHERE retired_at IS NULL AND %s = ANY (events) LIMIT 1",
-                [event.type],
+                [type_],
             )
     except psycopg.errors.LockNotAvailable, psycopg.errors.InsufficientPrivilege:
         subscribers = connection.execute(
             f"SELECT FROM outbox_processes WHERE details -> '{SUBSCRIPTIONS_KEY}' ? %s LIMIT 1",
-            [event.type],
+            [type_],
         )
     return subscribers.rowcount > 0
 

@@ -43,9 +43,6 @@ LEARNED_LIMITS: Final = "learned_limits"
 _FRESH_LEARNED_LIMITS: Final = f"""jsonb_each(p.details -> '{LEARNED_LIMITS}') learned
     WHERE (learned.value ->> 'at')::timestamptz > now() - interval '20 s'"""
 
-SUPPRESSION: Final = "suppression"
-"""The heartbeat key that is present if a worker applies the suppression list to the emails that it sends."""
-
 TEMPLATES: Final = "templates"
 """The heartbeat key for the schema version of each of a worker's templates. It can be large, so listings omit it."""
 
@@ -215,11 +212,6 @@ def read_worker_details(
         [fresh_seconds],
     ).fetchall()
     return dict(rows)
-
-
-def has_suppressing_worker(connection: Connection[Any]) -> bool:
-    """Return whether an active worker applies the suppression list."""
-    return any(details.get(SUPPRESSION) for details in read_worker_details(connection).values())
 
 
 def list_provider_names(connection: Connection[Any], *, fresh_seconds: float = FRESH_SECONDS) -> list[str]:

@@ -16,6 +16,14 @@ MAIL_FAILED: Final = "mail.failed"
 MAIL_PARTLY_SENT: Final = "mail.partly_sent"
 EVENT_FAILED: Final = "event.failed"
 FAILURE_EVENT_TYPES: Final = (MAIL_FAILED, MAIL_PARTLY_SENT, EVENT_FAILED)
+MAIL_BOUNCED: Final = "mail.bounced"
+MAIL_COMPLAINED: Final = "mail.complained"
+MAIL_UNSUBSCRIBED: Final = "mail.unsubscribed"
+MAIL_RESUBSCRIBED: Final = "mail.resubscribed"
+RECIPIENT_EVENT_TYPES: Final = (MAIL_BOUNCED, MAIL_COMPLAINED, MAIL_UNSUBSCRIBED, MAIL_RESUBSCRIBED)
+"""The outbox's own events that name a recipient. Their entity may be the application's, so the type identifies them."""
+OWN_EVENT_TYPES: Final = (*FAILURE_EVENT_TYPES, *RECIPIENT_EVENT_TYPES)
+"""The events that the outbox emits only for a destination that names them exactly."""
 FAILURE_ENTITY_TYPE: Final = "outbox_mail.failure"
 """The reserved entity type that distinguishes failure events from an application's own events of the same type."""
 FOLLOWS_FAILURE_KEY: Final = "follows_failure"

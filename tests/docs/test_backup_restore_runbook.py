@@ -32,7 +32,6 @@ class Shop(RestoreRunbook):
         )
         deployment.environment |= {
             "OUTBOX_MAIL_DESTINATIONS": str(self.destinations),
-            "OUTBOX_MAIL_SUPPRESSION": "true",
         }
         self.values["ADDRESS"] = ADA
 

@@ -67,7 +67,6 @@ class Platform(ExitStack):
             provider_url=f"smtp://127.0.0.1:{self.smtp.port}?tls=none",
             default_sender="shop@example.com",
             destinations=str(file),
-            suppression=True,
         )
         register_routes(self.owner, self.routes)
         self.mail = build_email_delivery(settings, Signals(), process="worker")
@@ -191,7 +190,7 @@ class Platform(ExitStack):
             Feedback(kind=FeedbackKind.COMPLAINT, event_key=str(id_), recipient=PEOPLE[number % 2], message_id=id_)
             for id_ in sent[:1]
         ]
-        return record_feedback(self.owner, "ses", reports, suppress=True, emit_events=True)
+        return record_feedback(self.owner, "ses", reports)
 
     def _erase(self, name, account, number):
         if number < 3:

@@ -9,7 +9,7 @@ from psycopg.types.json import Jsonb
 from outbox_mail import emit
 from outbox_mail.events.destinations.config import DestinationConfig
 from outbox_mail.events.router import EventRouter
-from outbox_mail.events.routes import register_worker_routes
+from outbox_mail.events.routes import register_routes, register_worker_routes
 
 Connection = psycopg.Connection[Any]
 File = dict[str, DestinationConfig]
@@ -17,6 +17,10 @@ File = dict[str, DestinationConfig]
 
 def configure(name: str, *patterns: str, **keys: Any) -> File:
     return {name: DestinationConfig(name, patterns or ("*",), make=pytest.fail, **keys)}
+
+
+def subscribe_to_feedback(connection: Connection) -> None:
+    register_routes(connection, configure("feedback", "mail.bounced", "mail.complained"))
 
 
 def set_workers(connection: Connection, *files: File) -> None:

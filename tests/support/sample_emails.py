@@ -80,7 +80,7 @@ def report_feedback(
     connection: Connection, id_: UUID | None, recipient: str, kind: str, *, provider: str = "ses", **fields: Any
 ) -> None:
     feedback = Feedback(event_key=str(uuid4()), kind=FeedbackKind(kind), recipient=recipient, message_id=id_, **fields)
-    record_feedback(connection, provider, [feedback], suppress=True, emit_events=False)
+    record_feedback(connection, provider, [feedback])
 
 
 def insert_email_with_feedback(connection: Connection, **columns: Any) -> UUID:

@@ -13,8 +13,6 @@ from outbox_mail.cli.help_groups import SectionedHelpGroup
 from outbox_mail.cli.output import print_json
 lazy from outbox_mail.mail.feedback.reports import MAX_REPORT_BYTES, InvalidReportError, parse_report
 lazy from outbox_mail.operations.feedback.reports import ReportResult, record_report
-lazy from outbox_mail.outbox.process_registry import has_suppressing_worker
-lazy from outbox_mail.settings import load_settings
 
 app = typer.Typer(
     name="feedback",
@@ -57,7 +55,5 @@ def _record_standard_input(recipient: str) -> ReportResult:
     parsed = parse_report(sys.stdin.buffer.read(MAX_REPORT_BYTES + 1), recipient)
     if parsed is None:
         return ReportResult(ignored="the email is not a bounce or complaint")
-    settings = load_settings()
     with connect_database() as connection:
-        suppress = settings.suppression or has_suppressing_worker(connection)
-        return record_report(connection, parsed, suppress=suppress, emit_events=settings.feedback_events)
+        return record_report(connection, parsed)

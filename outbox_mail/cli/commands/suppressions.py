@@ -15,7 +15,7 @@ lazy from psycopg import Connection
 
 from outbox_mail.cli import options
 from outbox_mail.cli.commands.actions import confirm
-from outbox_mail.cli.environment import connect_database, read_setting
+from outbox_mail.cli.environment import connect_database
 from outbox_mail.cli.help_groups import SectionedHelpGroup
 from outbox_mail.cli.output import build_table, create_console, escape_control_characters, format_time, print_json
 from outbox_mail.cli.parsing import get_operator_name, parse_recipients, parse_time
@@ -45,17 +45,14 @@ lazy from outbox_mail.operations.feedback.suppressions import (
     remove_entries,
 )
 lazy from outbox_mail.operations.filters import validate_account_name
-lazy from outbox_mail.outbox.process_registry import PROVIDERS, SUPPRESSION, read_worker_details
 
 _MAX_REPORTED_LINES: Final = 20
 _MAX_CHECKED_FOR_TYPOS: Final = 100
 _MAX_SHARED_ENTRIES_NAMED: Final = 5
-_TRUE_VALUES: Final = frozenset({"1", "on", "t", "true", "y", "yes"})
-"""The values that turn a Boolean setting on."""
 
 app = typer.Typer(
     name="suppressions",
-    help="Manage the addresses that receive no email.\n\nWorkers apply the list if OUTBOX_MAIL_SUPPRESSION is true.",
+    help="Manage the addresses that receive no email, or no optional email.",
     cls=SectionedHelpGroup,
     no_args_is_help=True,
     rich_markup_mode=None,
@@ -136,7 +133,7 @@ def add(
     addresses: Annotated[list[str], typer.Argument(metavar="ADDRESS...", help=_ADDRESSES_HELP)],
     *,
     kind: Annotated[
-        KindChoice, typer.Option(help="The cause to record. A complaint does not block essential email.")
+        KindChoice, typer.Option(help="The cause to record. A complaint stops only optional email.")
     ] = KindChoice.MANUAL,
     account: ForAccount = None,
     by: options.OperatorName = None,
@@ -150,7 +147,6 @@ def add(
         added, strengthened = merge_suppressions(
             connection, given, source="operator", by=name, reason=reason, account=_parse_account(account)
         )
-        _warn_if_not_enforced(connection)
     _print_counts(_build_added_counts(len(given), added, strengthened), json=json)
 
 
@@ -273,7 +269,6 @@ def import_file(
                 ignored_rows=ignored,
                 account=_parse_account(account),
             )
-            _warn_if_not_enforced(connection)
         counts = _build_added_counts(len(parsed.entries), added, strengthened)
     if json:
         print_json({**counts, **ignored, "skipped_values": skipped})
@@ -422,21 +417,6 @@ def _report_type_columns(parsed: SuppressionFile, kind: KindChoice | None) -> No
         "If that is wrong, remove any imported entries, then import only the address column with --kind",
         err=True,
     )
-
-
-def _warn_if_not_enforced(connection: Connection[Any]) -> None:
-    """Print a warning if no email worker applies the list. If none is running, the local setting decides."""
-    email_workers = [details for details in read_worker_details(connection).values() if details.get(PROVIDERS)]
-    if email_workers:
-        is_enforced = any(details.get(SUPPRESSION) for details in email_workers)
-    else:
-        is_enforced = (read_setting("OUTBOX_MAIL_SUPPRESSION") or "").lower() in _TRUE_VALUES
-    if not is_enforced:
-        typer.echo(
-            "outbox-mail: no running worker applies the suppression list. "
-            "Check that OUTBOX_MAIL_SUPPRESSION is true for the workers.",
-            err=True,
-        )
 
 
 def _build_added_counts(given: int, added: int, strengthened: int) -> dict[str, int]:

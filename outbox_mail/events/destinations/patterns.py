@@ -5,9 +5,10 @@ from collections.abc import Iterable
 from typing import Final
 
 from outbox_mail.errors import ConfigurationError
-from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE
+from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE, RECIPIENT_EVENT_TYPES
 
 _PATTERN: Final = re.compile(r"[^\s#%\\\x00-\x1f\x7f]{1,200}")
+_RECIPIENT_TYPES_SQL: Final = ", ".join(f"'{type_}'" for type_ in RECIPIENT_EVENT_TYPES)
 
 
 def check_event_type_pattern(pattern: str) -> None:
@@ -22,8 +23,8 @@ def matches_any_pattern(patterns: Iterable[str], type_: str) -> bool:
 
 
 def is_subscribed(patterns: Iterable[str], type_: str, entity_type: str) -> bool:
-    """Return whether a destination with these patterns receives an event. No wildcard matches a failure event."""
-    if entity_type == FAILURE_ENTITY_TYPE:
+    """Return whether a destination with these patterns receives an event. No wildcard matches the outbox's own."""
+    if entity_type == FAILURE_ENTITY_TYPE or type_ in RECIPIENT_EVENT_TYPES:
         return type_ in patterns
     return matches_any_pattern(patterns, type_)
 
@@ -32,7 +33,8 @@ def build_is_subscribed_sql(event: str, like_patterns: str) -> str:
     """Return ``is_subscribed()`` as a SQL condition, given the event's alias and an array of ``LIKE`` patterns."""
     exact_pattern = rf"replace({event}.type, '_', E'\\_')"
     return f"""({event}.type LIKE ANY ({like_patterns})
-        AND ({event}.entity_type <> '{FAILURE_ENTITY_TYPE}' OR {exact_pattern} = ANY ({like_patterns})))"""
+        AND ({event}.entity_type <> '{FAILURE_ENTITY_TYPE}' AND {event}.type NOT IN ({_RECIPIENT_TYPES_SQL})
+            OR {exact_pattern} = ANY ({like_patterns})))"""
 
 
 def to_like_pattern(pattern: str) -> str:

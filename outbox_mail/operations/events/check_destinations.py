@@ -18,7 +18,7 @@ from outbox_mail.events.routes import describe_late_backfills
 from outbox_mail.operations.events.rename_checks import find_possible_renames
 from outbox_mail.operations.holds.listing import list_holds
 from outbox_mail.outbox.holds.kinds import HoldKind
-from outbox_mail.outbox.records import FAILURE_EVENT_TYPES
+from outbox_mail.outbox.records import OWN_EVENT_TYPES
 
 RECENT_EVENTS: Final = 10_000
 
@@ -49,8 +49,8 @@ class DestinationReport:
     """The active or next maintenance window."""
     error: str | None
     """The configuration error that a worker would raise, if any."""
-    missed_failure_types: Sequence[str] = ()
-    """The failure events that the destination seems to expect, but does not name."""
+    missed_own_types: Sequence[str] = ()
+    """The outbox's own events that the destination seems to expect, but does not name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class DestinationsFileReport:
     unwanted: Sequence[str]
     """The recently emitted event types that no destination receives."""
     warnings: Sequence[str] = ()
-    """Warnings about missed failure events, and about renames that may have lost remote ids."""
+    """Warnings about the outbox's own events that are missed, and about renames that may have lost remote ids."""
 
 
 def check_destinations_file(
@@ -88,8 +88,8 @@ def check_destinations_file(
         renames = find_possible_renames(connection, {item.name: item.events for item in checked})
         warnings += [f"{rename.description}. {rename.advice}" for rename in renames]
     for item in checked:
-        if item.missed_failure_types:
-            missed = " or ".join(item.missed_failure_types)
+        if item.missed_own_types:
+            missed = " or ".join(item.missed_own_types)
             warnings.append(f"{item.name} does not receive {missed}. No wildcard matches it, so add it to events")
     return DestinationsFileReport(
         file.source,
@@ -118,8 +118,8 @@ def _check_destination(
         occurrence = next(window.iter_occurrences(now), None)
         if occurrence:
             periods.append(MaintenancePeriod(*occurrence, window.text))
-    # It is normal that nothing has failed.
-    expected = [pattern for pattern in config.events if pattern not in FAILURE_EVENT_TYPES]
+    # It is normal that nothing has failed or bounced.
+    expected = [pattern for pattern in config.events if pattern not in OWN_EVENT_TYPES]
     return DestinationReport(
         config.name,
         config.events,
@@ -128,16 +128,16 @@ def _check_destination(
         config.after_failure,
         min(periods, key=lambda item: item.starts_at, default=None),
         error,
-        _find_missed_failure_types(config.events, consumer_name, types),
+        _find_missed_own_types(config.events, consumer_name, types),
     )
 
 
-def _find_missed_failure_types(
+def _find_missed_own_types(
     patterns: Sequence[str], consumer_name: str | None, types: Sequence[tuple[str, str]]
 ) -> list[str]:
-    """Return the unnamed failure types that are the consumer's name, or that match an otherwise unused wildcard."""
+    """Return the unnamed own types that are the consumer's name, or that match an otherwise unused wildcard."""
     unused = [pattern for pattern in patterns if pattern != "*" and not _list_received_types([pattern], types)]
-    unnamed = [type_ for type_ in FAILURE_EVENT_TYPES if type_ not in patterns]
+    unnamed = [type_ for type_ in OWN_EVENT_TYPES if type_ not in patterns]
     return [type_ for type_ in unnamed if type_ == consumer_name or matches_any_pattern(unused, type_)]
 
 

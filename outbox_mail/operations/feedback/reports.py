@@ -26,7 +26,7 @@ class ReportResult:
     """The reason why the whole report was ignored, or None if it was accepted."""
 
 
-def record_report(connection: Connection[Any], report: Report, *, suppress: bool, emit_events: bool) -> ReportResult:
+def record_report(connection: Connection[Any], report: Report) -> ReportResult:
     """Record the entries of a report that name a stored email and one of its recipients, and ignore the others."""
     if not report.entries:
         return ReportResult(ignored="the report describes no delivery, delay, bounce or complaint")
@@ -37,5 +37,5 @@ def record_report(connection: Connection[Any], report: Report, *, suppress: bool
     feedback = report.build_feedback(message_id, [address for address in recipients if isinstance(address, str)])
     if not feedback:
         return ReportResult(message_id, ignored="the report names no recipient of the email")
-    recorded = record_feedback(connection, provider or "smtp", feedback, suppress=suppress, emit_events=emit_events)
+    recorded = record_feedback(connection, provider or "smtp", feedback)
     return ReportResult(message_id, recorded.stored, recorded.duplicates)

@@ -48,7 +48,6 @@ from outbox_mail.operations.messages.replaced_emails import find_replacements
 from outbox_mail.operations.messages.resend_template import choose_copy_template
 from outbox_mail.operations.messages.sent_content import TemplateCache, find_sensitive_names, list_attachments
 from outbox_mail.outbox import audit_log
-from outbox_mail.outbox.process_registry import SUPPRESSION, read_worker_details
 from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.write.insert import build_insert_sql
 
@@ -129,7 +128,7 @@ def resend_email(
     if template.problem:
         raise RefusedError(template.problem)
     _require_attachments(connection, row, settings)
-    suppressed = find_suppressed_recipients(connection, {**row, **recipients}, settings, templates)
+    suppressed = find_suppressed_recipients(connection, {**row, **recipients}, templates)
     changes: dict[str, Any] = {"id": str(new_id), "idempotency_key": key, "is_mailing": None, **recipients}
     if row["sender"] is None or is_erased_mailbox(row["sender"]):
         # Routing rules would otherwise match the From address of the current template.
@@ -244,11 +243,9 @@ class SuppressedRecipients(NamedTuple):
 
 
 def find_suppressed_recipients(
-    connection: Connection[Any], row: Mapping[str, Any], settings: Settings, templates: TemplateCache
+    connection: Connection[Any], row: Mapping[str, Any], templates: TemplateCache
 ) -> SuppressedRecipients:
-    """Return the effect of the suppression list on a copy of an email, if this process or a worker has it turned on."""
-    if not settings.suppression and not any(each.get(SUPPRESSION) for each in read_worker_details(connection).values()):
-        return SuppressedRecipients()
+    """Return the effect of the suppression list on a copy of an email."""
     addresses = set(list_addresses(row))
     reasons = connection.execute(SUPPRESSION_REASONS_SQL, [list(addresses), row["account"]])
     causes = [(address, cause) for address, cause in reasons if cause]

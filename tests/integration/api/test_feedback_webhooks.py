@@ -18,6 +18,7 @@ from outbox_mail.api.json_body import MAX_BODY_BYTES
 from outbox_mail.mail.feedback.model import FeedbackKind
 from tests.support.api_client import ApiClient, ApiResponse
 from tests.support.api_thread import run_api_in_thread
+from tests.support.event_routes import subscribe_to_feedback
 from tests.support.feedback_notifications import BUILDERS, TOPIC, build_notification
 from tests.support.logins import build_role_url
 
@@ -54,8 +55,6 @@ def receiver(api_database: str, folder: Path) -> Iterator[ApiClient]:
         build_role_url("api", api_database),
         folder,
         OUTBOX_MAIL_FEEDBACK_SECRETS=",".join(map(":".join, entries)),
-        OUTBOX_MAIL_SUPPRESSION="true",
-        OUTBOX_MAIL_FEEDBACK_EVENTS="true",
         OUTBOX_MAIL_TEMPLATES="",
     ) as api:
         yield api
@@ -66,6 +65,7 @@ def receiver(api_database: str, folder: Path) -> Iterator[ApiClient]:
 def test_early_repeated_and_reordered_bounce_reaches_the_message(
     provider: str, api: ApiClient, receiver: ApiClient, api_connection: psycopg.Connection[Any]
 ) -> None:
+    subscribe_to_feedback(api_connection)
     address, provider_id = f"gone-{provider}@example.com", uuid4().hex
     id_ = api.post_email(to=[address.upper(), "other@example.com"]).json["id"]
     assert "feedback" not in api("GET", f"/messages/{id_}").json

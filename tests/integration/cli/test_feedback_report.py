@@ -8,7 +8,6 @@ import pytest
 
 from outbox_mail import enqueue
 from outbox_mail.embedded import ports
-from outbox_mail.outbox.process_registry import SUPPRESSION, record_heartbeat
 from tests.support.commands import InProcessRunner
 from tests.support.logins import build_role_url
 from tests.support.sample_reports import build_complaint, build_dsn, build_notice
@@ -31,14 +30,14 @@ def test_report_is_recorded_once(run, connection, database_url):
         (id_, "bob@example.com", "hard_bounce"),
         (id_, "ada@example.com", "complaint"),
     ]
-    assert connection.execute("SELECT count(*) FROM email_suppressions").fetchone() == (0,)
+    assert connection.execute("SELECT count(*) FROM email_suppressions").fetchone() == (2,)
 
 
 def test_unverified_reports_store_nothing(run, connection):
     id_ = enqueue(connection, to="ada@example.com", template="HELLO")
     reply = f"From: ada@example.com\nTo: bounces+{id_.hex}@shop.example\nAuto-Submitted: auto-replied\n\nI am away."
     for email in (build_dsn(uuid4()), build_dsn(id_, "stranger@example.com"), reply):
-        result = run("feedback", "report", stdin=email, OUTBOX_MAIL_SUPPRESSION="true")
+        result = run("feedback", "report", stdin=email)
         assert result.code == 0
         assert result.out.partition(":")[0] == "Ignored"
     assert connection.execute(STORED).fetchall() == []
@@ -48,7 +47,7 @@ def test_non_standard_bounce_is_stored_without_suppressing(run, connection):
     id_ = enqueue(connection, to="ada@example.com", template="HELLO")
     notice = build_notice(id_, "ada@example.com: 550 5.1.1 No such user")
 
-    assert run("feedback", "report", stdin=notice, OUTBOX_MAIL_SUPPRESSION="true").code == 0
+    assert run("feedback", "report", stdin=notice).code == 0
 
     assert connection.execute(STORED).fetchall() == [(id_, "ada@example.com", "soft_bounce")]
     assert connection.execute("SELECT count(*) FROM email_suppressions").fetchone() == (0,)
@@ -112,7 +111,7 @@ def test_broken_installation_keeps_the_report():
 def test_repairable_settings_and_schema_keep_the_report(run, connection, database_url):
     report = build_dsn(enqueue(connection, to="ada@example.com", template="HELLO"))
 
-    bad_setting = run("feedback", "report", stdin=report, OUTBOX_MAIL_SUPPRESSION="perhaps")
+    bad_setting = run("feedback", "report", stdin=report, OUTBOX_MAIL_DATABASE_URL="perhaps")
     wrong_role = run("feedback", "report", stdin=report, OUTBOX_MAIL_DATABASE_URL=build_role_url("beat", database_url))
     connection.execute("ALTER TABLE email_feedback RENAME TO missing")
     unmigrated = run("feedback", "report", stdin=report)
@@ -120,19 +119,3 @@ def test_repairable_settings_and_schema_keep_the_report(run, connection, databas
     assert bad_setting.code == 75
     assert wrong_role.code == 75
     assert unmigrated.code == 75
-
-
-@pytest.mark.parametrize(
-    ("in_workers", "here", "suppressed"), [(True, "false", 1), (False, "true", 1), (False, "false", 0)]
-)
-def test_address_is_suppressed_if_this_process_or_the_workers_suppress(
-    run, connection, database_url, in_workers, here, suppressed
-):
-    record_heartbeat(connection, "worker", "idle", {SUPPRESSION: in_workers}, started=True)
-    id_ = enqueue(connection, to="ada@example.com", template="HELLO")
-    settings = {"OUTBOX_MAIL_DATABASE_URL": build_role_url("api", database_url), "OUTBOX_MAIL_SUPPRESSION": here}
-
-    result = run("feedback", "report", stdin=build_complaint(id_), **settings)
-
-    assert result.code == 0
-    assert connection.execute("SELECT FROM email_suppressions").rowcount == suppressed

@@ -23,7 +23,7 @@ def test_script_lists_only_working_addresses(run, connection, database_url, root
         for index, (address, code, text) in enumerate(BOUNCES)
     ]
     feedback.append(Feedback(event_key="c", kind=FeedbackKind.COMPLAINT, recipient="complained@example.com"))
-    store_feedback(connection, "smtp", feedback, suppress=True)
+    store_feedback(connection, "smtp", feedback)
     page = (root / "CHANGELOG.md").read_text()
     [script] = re.findall(r"<!-- tested: review -->\n```python\n(.*?)```", page, re.DOTALL)
     monkeypatch.setenv("OUTBOX_MAIL_DATABASE_URL", database_url)

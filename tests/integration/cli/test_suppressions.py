@@ -12,9 +12,6 @@ import pytest
 
 from outbox_mail.cli.commands.suppressions import KindChoice
 from outbox_mail.operations.feedback.suppressions import SuppressionKind
-from outbox_mail.outbox.process_registry import record_heartbeat
-from outbox_mail.runtime.wiring import build_heartbeat_details
-from outbox_mail.settings import load_settings
 from tests.support.commands import InProcessRunner
 from tests.support.logins import build_role_url
 
@@ -170,30 +167,6 @@ def test_a_file_of_unknown_types_fails_with_bounded_output(
     assert "Type = Tier 0" in result.err
     assert "skipped 1,480 rows with other values" in result.err
     assert len(result.err) < 3000
-
-
-@pytest.mark.parametrize("command", ["add", "import"])
-def test_adding_warns_if_nothing_enforces_the_list(
-    run: InProcessRunner, connection: psycopg.Connection[Any], database_url: str, command: str
-) -> None:
-    def warns(**environment: str) -> bool:
-        result = run("suppressions", command, "-", "--json", stdin="ayse@example.com", **environment)
-        assert result.code == 0
-        assert "added" in result.json
-        return "OUTBOX_MAIL_SUPPRESSION" in result.err
-
-    def report_worker(*, suppression: bool) -> None:
-        settings = load_settings(database_url=database_url, provider_url="console:", suppression=suppression)
-        record_heartbeat(connection, "worker", "idle", build_heartbeat_details(settings))
-
-    assert not warns(OUTBOX_MAIL_SUPPRESSION="True")
-    report_worker(suppression=False)
-    assert warns()
-    assert warns(OUTBOX_MAIL_SUPPRESSION="True")
-    report_worker(suppression=True)
-    assert not warns()
-    connection.execute("UPDATE outbox_processes SET progress_at = now() - interval '1 hour'")
-    assert warns(OUTBOX_MAIL_SUPPRESSION="false")
 
 
 @pytest.mark.parametrize(("options", "code", "stored"), [([], 1, 1), (["--skip-invalid"], 0, 1), (["--dry-run"], 0, 0)])

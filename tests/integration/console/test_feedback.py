@@ -224,7 +224,7 @@ def test_strengthened_suppression_is_not_counted_as_added(connection: Connection
         "/suppressions", "/suppressions/add", addresses="ada@example.com, bob@example.com", reason="ticket 7"
     )
 
-    assert "Added 1 of 2 addresses to the list. Essential emails are now also blocked for 1 address" in page.text
+    assert "Added 1 of 2 addresses to the list. All email is now stopped for 1 address" in page.text
 
 
 @pytest.mark.parametrize(

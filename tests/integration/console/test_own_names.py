@@ -19,6 +19,7 @@ from outbox_mail.outbox.retention import apply_retention
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.status import Status
 from tests.support.account_programs import PEOPLE, Platform
+from tests.support.event_routes import subscribe_to_feedback
 from tests.support.logins import build_role_url
 from tests.support.plain_ids import emit_in_old_form
 
@@ -261,7 +262,7 @@ def test_complaint_suppresses_the_address_only_for_its_account(platform, connect
 
     def report(kind, name, to):
         feedback = Feedback(kind=kind, event_key=f"{name} {to}", recipient=to, message_id=send(name, to).id)
-        record_feedback(connection, "ses", [feedback], suppress=True, emit_events=False)
+        record_feedback(connection, "ses", [feedback])
 
     report(FeedbackKind.COMPLAINT, "clinic", "cem@example.com")
     report(FeedbackKind.HARD_BOUNCE, "clinic", "gone@example.com")
@@ -286,10 +287,11 @@ def test_complaint_after_an_erasure_spares_other_accounts(platform, connection, 
         platform.mail.deliver(id_)
         return get_email_statuses(connection, ids=[id_])[0]
 
+    subscribe_to_feedback(connection)
     feedback = Feedback(kind=FeedbackKind.COMPLAINT, event_key="late", recipient=ADA, message_id=send("clinic").id)
     assert platform.run(*erasure.split(), "--account", "clinic", "--yes").code == 0
 
-    record_feedback(connection, "ses", [feedback], suppress=True, emit_events=True)
+    record_feedback(connection, "ses", [feedback])
 
     report = connection.execute("SELECT type, data ->> 'account' FROM outbox_events ORDER BY position DESC").fetchone()
     assert report == ("mail.complained", "clinic")

@@ -8,7 +8,6 @@ from uuid import UUID
 
 import psycopg
 import pytest
-from psycopg.types.json import Jsonb
 
 from outbox_mail.operations.audit_log import list_audit_entries
 from outbox_mail.operations.feedback.suppressions import SuppressionKind, add_suppressions
@@ -18,12 +17,6 @@ from tests.support.logins import build_role_url
 from tests.support.sample_emails import insert_sent, list_pending
 
 Connection = psycopg.Connection[Any]
-
-
-@pytest.fixture
-def suppression(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Turns the suppression list on. Request it before ``browse``, which reads the settings."""
-    monkeypatch.setenv("OUTBOX_MAIL_SUPPRESSION", "true")
 
 
 @pytest.fixture
@@ -116,7 +109,6 @@ def test_console_requeues_a_replaced_original_only_from_a_page_that_said_so(
     assert len(list_pending(connection)) == 2
 
 
-@pytest.mark.usefixtures("suppression")
 def test_console_refuses_a_resend_to_a_suppressed_address(
     connection: Connection, browse: Callable[..., Browser]
 ) -> None:
@@ -133,7 +125,6 @@ def test_console_refuses_a_resend_to_a_suppressed_address(
     assert resend(console, sent, to="ada@example.com").status_code == 200
 
 
-@pytest.mark.usefixtures("suppression")
 def test_complaint_does_not_stop_the_resend_of_essential_email(
     connection: Connection, browse: Callable[..., Browser]
 ) -> None:
@@ -144,14 +135,9 @@ def test_complaint_does_not_stop_the_resend_of_essential_email(
     assert [resend(console, id_).status_code for id_ in (ordinary, essential)] == [409, 200]
 
 
-def test_command_follows_the_workers_suppression_setting(connection: Connection, run: InProcessRunner) -> None:
+def test_command_names_suppressed_recipients(connection: Connection, run: InProcessRunner) -> None:
     alone, with_copy = insert_sent(connection), insert_sent(connection, cc="grace@example.com")
     suppress(connection, "ada@exmaple.com")
-    assert run("resend", str(alone), "--reason", "the list is not applied").code == 0
-    connection.execute(
-        "INSERT INTO outbox_processes (name, kind, host, pid, details) VALUES ('w', 'worker', 'h', 1, %s)",
-        [Jsonb({"suppression": True})],
-    )
 
     refused, partial = (run("resend", str(id_), "--reason", "ticket 7") for id_ in (alone, with_copy))
 

@@ -42,7 +42,6 @@ def shop(harness, database_url, monkeypatch):
             default_sender="hub@example.com",
             account_provider="tenants:find",
             templates=(str(harness.folder),),
-            suppression=True,
         )
         harness.delivery.database.close()
         harness.delivery = build_email_delivery(settings, harness.delivery.signals, process="worker")

@@ -94,18 +94,15 @@ def find_missed_recipient(support: Connection, id_: UUID) -> RecipientDelivery:
     return missed
 
 
-@pytest.mark.parametrize("suppression", [False, True])
-def test_unknown_mailbox(
-    connection: Connection, support: Connection, start_worker: WorkerFactory, sink: Sink, suppression: bool
-) -> None:
+def test_unknown_mailbox(connection: Connection, support: Connection, start_worker: WorkerFactory, sink: Sink) -> None:
     sink.behaviour.replies[CUSTOMER] = b"550 5.1.1 No such user, see https://mx.example/KL-77\r\n"
 
-    id_ = send(connection, start_worker(suppression=suppression))
+    id_ = send(connection, start_worker())
 
     missed = find_missed_recipient(support, id_)
     assert missed.recipient == CUSTOMER
     assert missed.text.endswith("No such user, see https://mx.example/KL-77")
-    assert connection.execute("SELECT FROM email_suppressions").rowcount == int(suppression)
+    assert connection.execute("SELECT FROM email_suppressions").rowcount == 1
 
 
 def test_block_with_a_long_reply(
@@ -140,7 +137,7 @@ def test_deferral_that_never_ends(
     assert missed.text == "4.2.2 Mailbox full"
 
 
-@pytest.mark.parametrize("cause", ["refusal", "refusal with suppression", "bounce report"])
+@pytest.mark.parametrize("cause", ["refusal", "bounce report"])
 def test_deferred_bcc_does_not_hide_the_bounce(
     connection: Connection, support: Connection, start_worker: WorkerFactory, sink: Sink, cause: str
 ) -> None:
@@ -151,7 +148,7 @@ def test_deferred_bcc_does_not_hide_the_bounce(
     sink.behaviour.replies[ARCHIVE] = b"452 4.2.2 Mailbox full\r\n"
     if cause != "bounce report":
         sink.behaviour.replies[CUSTOMER] = b"550 5.1.1 No such user\r\n"
-    worker = start_worker(suppression=cause == "refusal with suppression")
+    worker = start_worker()
     id_ = send(connection, worker)
     if cause == "bounce report":
         report_feedback(connection, id_, CUSTOMER, "hard_bounce", text="5.1.1 No such user")
@@ -192,7 +189,7 @@ def test_recipient_without_an_answer(connection: Connection, support: Connection
 def test_suppressed_recipient(connection: Connection, support: Connection, start_worker: WorkerFactory) -> None:
     add_suppressions(connection, [CUSTOMER], kind=SuppressionKind.MANUAL, by="ayse", reason=None)
 
-    id_ = send(connection, start_worker(suppression=True))
+    id_ = send(connection, start_worker())
 
     assert find_missed_recipient(support, id_).state == "suppressed"
 

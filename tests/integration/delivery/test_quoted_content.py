@@ -9,7 +9,6 @@ import string
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from email.message import EmailMessage
-from functools import partial
 from typing import Any
 from urllib.parse import quote
 
@@ -124,7 +123,7 @@ def test_no_table_contains_a_planted_secret(harness: Any, seed: int) -> None:
             id_ = enqueue_secret(harness, kind, code)
             harness.deliver(id_)
             late = Feedback(event_key=id_.hex, kind=FeedbackKind.SOFT_BOUNCE, recipient=ADA, text=plugin.text)
-            record_feedback(harness.connection, "ses", [replace(late, message_id=id_)], suppress=True, emit_events=True)
+            record_feedback(harness.connection, "ses", [replace(late, message_id=id_)])
 
             case = (way, name, kind, quoted)
             [(detail,)] = harness.connection.execute("SELECT detail FROM email_feedback WHERE message_id = %s", [id_])
@@ -187,8 +186,7 @@ def test_hold_of_an_earlier_provider_has_no_secret(harness: Any) -> None:
 
 
 def test_bounce_is_classified_from_the_original_reply(harness: Any) -> None:
-    record_bounces = partial(record_feedback, suppress=True, emit_events=False)
-    screen = SuppressionScreen(harness.delivery.database, harness.delivery.channel.get_manifest, True, record_bounces)
+    screen = SuppressionScreen(harness.delivery.database, harness.delivery.channel.get_manifest, record_feedback)
     harness.delivery = replace(harness.delivery, screen=screen)
     about_sender = "sender address rejected"
     harness.provider.answer(ADA, RecipientOutcome(RecipientState.REFUSED, "550", f"5.1.1 {about_sender}"))

@@ -24,7 +24,7 @@ from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.write.rows import MIN_COPY_ROWS
 from outbox_mail.settings import load_settings
 from tests.support.downgrades import downgrade
-from tests.support.event_routes import configure
+from tests.support.event_routes import configure, subscribe_to_feedback
 from tests.support.event_worker import Connection
 from tests.support.logins import build_role_url
 from tests.support.plain_ids import emit_in_old_form
@@ -128,7 +128,8 @@ def test_resend_and_feedback_keep_the_account(connection: Connection, database_u
     bounce = Feedback(event_key="1", kind=FeedbackKind.HARD_BOUNCE, recipient=EMAIL["to"], message_id=id_)
 
     copy = resend_email(connection, id_, settings, by="ayse", reason="ticket 7", idempotency_key="a")
-    record_feedback(connection, "ses", [bounce], suppress=True, emit_events=True)
+    subscribe_to_feedback(connection)
+    record_feedback(connection, "ses", [bounce])
 
     [(row,)] = connection.execute("SELECT to_json(m) FROM email_messages m WHERE id = %s", [copy.id])
     [(data,)] = connection.execute("SELECT data FROM outbox_events")

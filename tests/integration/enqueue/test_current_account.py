@@ -25,6 +25,7 @@ from outbox_mail.mail.feedback.model import Feedback, FeedbackKind
 from outbox_mail.operations.feedback.recording import record_feedback
 from outbox_mail.testing.api_functions import run_api_function
 from tests.support.commands import InProcessRunner
+from tests.support.event_routes import subscribe_to_feedback
 
 ACME, BOLT = Account("acme"), Account("bolt")
 NAMES = {"entity": ("order", 17), "idempotency_key": "order-17"}
@@ -143,7 +144,8 @@ def test_feedback_events_and_commands_never_call_the_function(connection, databa
         OUTBOX_MAIL_DEFAULT_SENDER="shop@example.com",
     )
 
-    record_feedback(connection, "smtp", bounces, suppress=False, emit_events=True)
+    subscribe_to_feedback(connection)
+    record_feedback(connection, "smtp", bounces)
     result = run(
         "send-test", "HELLO", "--to", "me@example.com", "--parameters", "-", "--enqueue", stdin='{"name": "A"}'
     )

@@ -34,7 +34,7 @@ from outbox_mail.events.routes import register_routes
 from outbox_mail.mail.feedback.model import Feedback, FeedbackKind
 from outbox_mail.operations.feedback.recording import record_feedback
 from outbox_mail.outbox.write.rows import MIN_COPY_ROWS
-from tests.support.event_routes import configure
+from tests.support.event_routes import configure, subscribe_to_feedback
 from tests.support.handles import asyncpg_connection
 from tests.support.logins import build_role_url
 
@@ -257,7 +257,8 @@ def test_bounce_is_an_event_of_the_accounts_entity(connection):
         message_id=id_,
     )
 
-    record_feedback(connection, "ses", [bounce], suppress=False, emit_events=True)
+    subscribe_to_feedback(connection)
+    record_feedback(connection, "ses", [bounce])
 
     assert [each.type for each in get_event_statuses(connection, entities=[ORDER], account=ACME)] == ["mail.bounced"]
     assert "u001f" not in json.dumps(connection.execute("SELECT data FROM outbox_events").fetchall())

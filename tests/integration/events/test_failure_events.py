@@ -52,6 +52,7 @@ from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
 SUBSCRIBER = configure("app", "mail.failed", "event.failed")
+ABOUT_RECIPIENTS = "mail.bounced or mail.complained or mail.unsubscribed or mail.resubscribed"
 
 
 def connect_as(role: str, database_url: str) -> Connection:
@@ -385,8 +386,8 @@ def test_check_reports_who_receives_failures(connection: Connection, worker: Con
     ("name", "patterns", "missed"),
     [
         ("mail.failed", '"*"', "mail.failed"),
-        ("any-mail", '"mail.*"', "mail.failed or mail.partly_sent"),
-        ("mail.failed", '"mail.*", "mail.failed", "mail.partly_sent"', ""),
+        ("any-mail", '"mail.*"', f"mail.failed or mail.partly_sent or {ABOUT_RECIPIENTS}"),
+        ("mail.failed", '"mail.*", "mail.failed", "mail.partly_sent"', ABOUT_RECIPIENTS),
         ("mail.failed", '"mail.failed"', ""),
         ("everything", '"*"', ""),
         ("payments", '"*.failed"', ""),

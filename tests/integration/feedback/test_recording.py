@@ -3,7 +3,6 @@
 import random
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from threading import Barrier
@@ -14,7 +13,8 @@ import psycopg
 import pytest
 
 from outbox_mail import enqueue
-from outbox_mail.api.service import ApiService
+from outbox_mail.events.destinations.patterns import is_subscribed
+from outbox_mail.events.fan_out import route_events
 from outbox_mail.events.personal_data import find_event_types_with_email_addresses
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.feedback.model import Feedback, FeedbackKind
@@ -22,13 +22,12 @@ from outbox_mail.mail.feedback.retention import apply_feedback_retention
 from outbox_mail.mail.search.indexer import update_search_index
 from outbox_mail.operations.feedback.delivery_state import fetch_delivery_states, proves_arrival
 from outbox_mail.operations.feedback.recording import RecordedFeedback, record_feedback
-from outbox_mail.outbox.db.pool import Database
-from outbox_mail.outbox.process_registry import SUPPRESSION, record_heartbeat
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.periodic_jobs import PeriodicJobs
 from outbox_mail.runtime.wiring import build_database
 from outbox_mail.settings import load_settings
 from tests.support.commands import InProcessRunner
+from tests.support.event_routes import configure, set_workers, subscribe_to_feedback
 from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
@@ -40,6 +39,11 @@ START = datetime(2024, 1, 1, tzinfo=UTC)
 def api(database_url: str) -> Iterator[Connection]:
     with psycopg.connect(build_role_url("api", database_url), autocommit=True) as connection:
         yield connection
+
+
+@pytest.fixture(autouse=True)
+def _subscribe(connection: Connection) -> None:
+    subscribe_to_feedback(connection)
 
 
 def _enqueue(connection: Connection, **options: Any) -> UUID:
@@ -61,7 +65,7 @@ def _build(kind: str = "hard_bounce", recipient: str = ADA, **fields: Any) -> Fe
 
 
 def _record(connection: Connection, *feedback: Feedback) -> RecordedFeedback:
-    return record_feedback(connection, "ses", feedback, suppress=True, emit_events=True)
+    return record_feedback(connection, "ses", feedback)
 
 
 def _fetch_column(connection: Connection, query: str) -> list[Any]:
@@ -190,9 +194,7 @@ def test_failure_to_emit_stores_nothing(connection: Connection, api: Connection)
     with pytest.raises(psycopg.errors.InsufficientPrivilege):
         _record(api, bounce)
 
-    assert record_feedback(api, "ses", [bounce], suppress=False, emit_events=False) == RecordedFeedback(
-        stored=1, duplicates=0, suppressed=0, events=0
-    )
+    assert _fetch_column(connection, "SELECT id FROM email_feedback") == []
     assert _fetch_column(connection, "SELECT address FROM email_suppressions") == []
 
 
@@ -288,14 +290,27 @@ def test_export_and_erasure_cover_feedback(connection: Connection, database_url:
     assert _fetch_column(connection, "SELECT address FROM email_suppressions") == [BOB]
 
 
-@pytest.mark.parametrize(("kind", "suppressed"), [("hard_bounce", 1), ("soft_bounce", 0)])
-def test_api_suppresses_if_the_workers_do(
-    connection: Connection, database_url: str, kind: str, suppressed: int
-) -> None:
-    record_heartbeat(connection, "worker", "idle", {SUPPRESSION: True}, started=True)
+@pytest.mark.quick
+@pytest.mark.parametrize("role", ["api", "worker"])
+def test_only_a_destination_that_names_the_event_gets_it(connection: Connection, database_url: str, role: str) -> None:
+    connection.execute("DELETE FROM outbox_event_routes")
+    wildcards = configure("warehouse", "*", "mail.*")
+    set_workers(connection, wildcards | configure("crm", "mail.complained"))
 
-    url = build_role_url("api", database_url)
-    with closing(Database(url, Signals(), process="api", pool_size=1, timeout_seconds=10)) as database:
-        ApiService(database, None).record_feedback("ses", [_build(kind)])
+    with psycopg.connect(build_role_url(role, database_url), autocommit=True) as recorder:
+        recorded = _record(recorder, _build("hard_bounce"), _build("complaint", BOB))
+    route_events(connection, {})
 
-    assert connection.execute("SELECT FROM email_suppressions").rowcount == suppressed
+    assert recorded == RecordedFeedback(stored=2, duplicates=0, suppressed=2, events=1)
+    assert _fetch_column(connection, "SELECT type FROM outbox_events") == ["mail.complained"]
+    assert _fetch_column(connection, "SELECT destination FROM outbox_event_deliveries") == ["crm"]
+    assert not is_subscribed(wildcards["warehouse"].events, "mail.complained", "order")
+
+
+def test_locked_routes_delay_no_feedback(connection: Connection, api: Connection) -> None:
+    set_workers(connection, configure("crm", "mail.bounced"))
+    api.execute("SET lock_timeout = '10s'")
+
+    with connection.transaction():
+        connection.execute("LOCK TABLE outbox_event_routes")
+        assert _record(api, _build()).events == 1

@@ -48,7 +48,7 @@ def _mark_sent(connection: Connection, id_: UUID, provider_id: str | None) -> No
 
 def _receive(connection: Connection, provider: str, notification: dict[str, Any]) -> RecordedFeedback:
     feedback = BUILT_IN_PARSERS[provider](notification)
-    return record_feedback(connection, provider, feedback, suppress=True, emit_events=True)
+    return record_feedback(connection, provider, feedback)
 
 
 def _fetch_states(connection: Connection, id_: UUID) -> list[str]:
@@ -79,7 +79,7 @@ def test_every_order_gives_the_true_state(
             feedback = Feedback(
                 event_key=uuid4().hex, kind=FeedbackKind(kind), recipient=ADA, message_id=id_, occurred_at=occurred_at
             )
-            record_feedback(connection, "ses", [feedback], suppress=False, emit_events=False)
+            record_feedback(connection, "ses", [feedback])
         assert _fetch_states(connection, id_) == [expected], order
 
 

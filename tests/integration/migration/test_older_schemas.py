@@ -28,6 +28,16 @@ def test_commands_ask_for_the_migration(database_url: str) -> None:
     assert run("list").code == 0
 
 
+def test_migrate_counts_a_suppression_list_that_takes_effect(database_url: str) -> None:
+    run = InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url, USER="ayse")
+    run("suppressions", "add", "ada@example.com", "bob@example.com")
+    run("suppressions", "add", "ada@example.com", "--account", "gym")
+    downgrade(database_url, "0027")
+
+    assert "The suppression list has 2 addresses" in run("migrate").err
+    assert run("migrate").err == ""
+
+
 def test_latest_functions_are_added_without_a_version_table(connection: Connection, database_url: str) -> None:
     downgrade(database_url, "0023")
     connection.execute("DROP TABLE outbox_alembic_version")

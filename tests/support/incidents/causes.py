@@ -412,7 +412,7 @@ def report_feedback(kind: FeedbackKind, number: int) -> Cause:
             Feedback(event_key=str(id_), kind=kind, recipient=recipient, message_id=id_)
             for id_, recipient in zip(ids, recipients, strict=True)
         ]
-        record_feedback(site.connection, "smtp", feedback, suppress=True, emit_events=False)
+        record_feedback(site.connection, "smtp", feedback)
 
     return stage
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_mail.config.environment import check_setting_names
+from outbox_mail.config.environment import PREFIX, REMOVED_SETTINGS, check_setting_names
 from outbox_mail.settings import SECRETS, Settings
 
 
@@ -19,6 +19,7 @@ def test_every_variable_that_the_project_names_is_known(root: Path, caplog: pyte
         # Other tests misspell some on purpose.
         and (not file.startswith("tests/") or file.startswith("tests/system/live/"))
         for name in re.findall(r"(?<!\b_)OUTBOX_MAIL_[A-Z][A-Z0-9_]*[A-Z0-9]\b", (root / file).read_text("utf-8"))
+        if file != "CHANGELOG.md" or name.removeprefix(PREFIX) not in REMOVED_SETTINGS
     }
     assert {"OUTBOX_MAIL_LIVE_TO", "OUTBOX_MAIL_TRACEBACK", "OUTBOX_MAIL_ATTACHMENT_STORE"} < named
     file_variables = [f"{name}_file" for name in SECRETS]

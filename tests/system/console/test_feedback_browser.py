@@ -24,11 +24,6 @@ __all__ = ["browser", "page", "url"]
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed: run .ci/browser")
 
 
-@pytest.fixture(autouse=True)
-def _enable_suppression(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("OUTBOX_MAIL_SUPPRESSION", "true")
-
-
 @pytest.mark.parametrize(("page", "url"), [("desk", ""), ("phone", "/mail")], indirect=True)
 def test_bounced_address_is_found_and_removed(page: Page, url: str, connection: Connection) -> None:
     content = Jsonb({"subject": "Order 42 has shipped", "text": "It arrives on Monday."})

@@ -297,7 +297,7 @@ invoice.send()""")
     query = "SELECT template, entity_type, status, error_code FROM email_messages ORDER BY created_at"
 
     with Sink() as sink, psycopg.connect(manage.environ["SHOP_DATABASE_URL"], autocommit=True) as connection:
-        running = manage.start("outbox_mail", "run", OUTBOX_MAIL_PROVIDER_URL=sink.url, OUTBOX_MAIL_SUPPRESSION="true")
+        running = manage.start("outbox_mail", "run", OUTBOX_MAIL_PROVIDER_URL=sink.url)
         try:
             wait_until(lambda: all(row[2] in {"SENT", "FAILED"} for row in connection.execute(query)), 60)
         finally:

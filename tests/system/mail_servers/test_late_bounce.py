@@ -14,13 +14,10 @@ def test_late_bounce_is_shown_emitted_and_suppresses_the_next_email(serve, pipel
     # Postfix then accepts an unknown recipient, and finds out that there is no mailbox only when it delivers.
     server = serve("postfix", smtpd_reject_unlisted_recipient="no")
     deployment, events = pipeline.deployment, []
-    settings = {"OUTBOX_MAIL_SUPPRESSION": "true", "OUTBOX_MAIL_FEEDBACK_EVENTS": "true"}
-    deployment.environment |= settings | {
-        "OUTBOX_MAIL_PROVIDER_URL": f"{server.url}&bounces_to=bounces+{{id}}@shop.example"
-    }
-    pipeline.write_destinations(crm={"events": ["mail.*"]})
+    deployment.environment |= {"OUTBOX_MAIL_PROVIDER_URL": f"{server.url}&bounces_to=bounces+{{id}}@shop.example"}
+    pipeline.write_destinations(crm={"events": ["mail.bounced"]})
     pipeline.receiver.responders["crm"] = lambda event: events.append(event) or 202
-    run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=deployment.database_url, **settings)
+    run = CommandRunner(OUTBOX_MAIL_DATABASE_URL=deployment.database_url)
 
     def send(*to):
         return enqueue(connection, to=list(to), template="HELLO", parameters={"name": "Ada"})
