@@ -19,6 +19,7 @@ from outbox_mail.mail.templates.storage.sources import open_template_sources
 from outbox_mail.net.asgi_server import open_listening_socket, serve_application
 from outbox_mail.net.tcp import is_loopback
 from outbox_mail.operations.auth.api_tokens import ApiCaller, ApiTokenRegistry, load_api_callers
+from outbox_mail.operations.unsubscribe.pages import load_template
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_attachment_stores, build_database
 from outbox_mail.settings import Settings, load_settings
@@ -33,6 +34,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--host", default="127.0.0.1")
     parser.add_argument("--port", type=int, default=8901)
     parser.add_argument("--no-tokens", action="store_true")
+    parser.add_argument("--unsubscribe-template", type=Path)
     options = parser.parse_args(arguments)
     signals = Signals()
     try:
@@ -50,14 +52,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
             sources = settings.templates if needs_templates else settings.template_sources
             places = open_template_sources(sources, DatabaseSource(database.reading_connection))
             templates = Templates(places, default_locale=settings.default_locale)
+        page_path = options.unsubscribe_template
+        page = page_path and load_template("--unsubscribe-template", page_path)
         service = ApiService(database, templates)
         listener = open_listening_socket(options.host, options.port)
     except OutboxMailError as error:
         print(f"outbox-mail: {error}", file=sys.stderr)  # noqa: T201 - command output
         return 2
     configure_telemetry(settings, signals, port=settings.api_metrics_port)
+    threads = settings.database_pool_size
     serve_application(
-        create_app(service, callers, signals, threads=settings.database_pool_size, webhooks=webhooks.values()),
+        create_app(service, callers, signals, threads=threads, webhooks=webhooks.values(), unsubscribe_template=page),
         listener,
         log_config=None,
         log_level="warning",
@@ -68,12 +73,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _resolve_callers(settings: Settings, host: str, *, tokens: bool) -> ApiTokenRegistry | ApiCaller:
     if tokens:
-        if settings.feedback_secrets.get_secret_value() and _has_no_tokens(settings):
+        has_other_job = settings.feedback_secrets.get_secret_value() or settings.unsubscribe_url
+        if has_other_job and _has_no_tokens(settings):
             return ApiTokenRegistry({})
         if not settings.api_tokens:
             raise ConfigurationError(
                 "OUTBOX_MAIL_API_TOKENS: is not set. Set it to the path of the tokens file, "
-                "or pass --no-tokens for local development"
+                "or pass --no-tokens for local development. To serve only the unsubscribe page, "
+                "set OUTBOX_MAIL_UNSUBSCRIBE_URL"
             )
         return load_api_callers(settings)
     if not is_loopback(host):

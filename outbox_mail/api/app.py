@@ -20,7 +20,7 @@ from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, JSONResponse, Response
-from starlette.routing import Route
+from starlette.routing import Mount, Route
 
 from outbox_mail.api.feedback_webhooks import FeedbackWebhook
 from outbox_mail.api.json_body import drain_body, parse_json, read_body, read_raw_body
@@ -32,6 +32,9 @@ from outbox_mail.api.service import RETRY_AFTER_SECONDS, ApiService, build_servi
 from outbox_mail.api.status_lists import parse_list_query
 from outbox_mail.net.asgi_server import is_local_request
 from outbox_mail.operations.auth.api_tokens import ApiCaller, ApiTokenRegistry
+from outbox_mail.operations.unsubscribe.asgi_endpoint import UnsubscribeEndpoint
+from outbox_mail.operations.unsubscribe.pages import Template
+from outbox_mail.operations.unsubscribe.subscription import Subscription, SubscriptionStatements
 from outbox_mail.outbox.signals import Answered, Signals
 
 Endpoint = Callable[[Request], Awaitable[Response]]
@@ -56,11 +59,13 @@ def create_app(
     *,
     threads: int,
     webhooks: Iterable[FeedbackWebhook] = (),
+    unsubscribe_template: Template | None = None,
 ) -> Starlette:
     """Create the Starlette application for the HTTP API.
 
     If ``callers`` is a single ``ApiCaller`` instead of a registry, the API requires no token and accepts only local
-    requests. Each of the ``webhooks`` gets a route, which is authenticated by the webhook's own secrets.
+    requests. Each of the ``webhooks`` gets a route, which is authenticated by the webhook's own secrets. The
+    unsubscribe page is public.
     """
     api = _ApiEndpoints(service, callers, signals, threads)
     style = Path(__file__).with_name("style.css").read_text("utf-8")
@@ -98,7 +103,8 @@ def create_app(
         routes["POST", f"/feedback/{webhook.provider}"] = partial(api.receive_feedback, webhook)
     app = Starlette(
         routes=[
-            Route(path, api.wrap_endpoint(endpoint), methods=[method]) for (method, path), endpoint in routes.items()
+            *(Route(path, api.wrap_endpoint(handle), methods=[method]) for (method, path), handle in routes.items()),
+            Mount("/unsubscribe", UnsubscribeEndpoint(api.follow_unsubscribe_link, unsubscribe_template)),
         ],
         exception_handlers={HTTPException: handle_routing_error},
         lifespan=api.lifespan,
@@ -118,6 +124,8 @@ class _ApiEndpoints:
         self._free = asyncio.Semaphore(threads)
         # A cancellation may wait for a lock, so half of the threads are kept for other requests.
         self._free_for_cancellations = asyncio.Semaphore(max(1, threads // 2))
+        # Anyone can request the unsubscribe page, which must not take all the threads either.
+        self._free_for_links = asyncio.Semaphore(max(1, threads // 4))
         self._health_lock = asyncio.Lock()
         self._health_checked_at = 0.0
         self._health_problem: ApiProblem | None = None
@@ -192,6 +200,10 @@ class _ApiEndpoints:
             recorded = await self._run_in_thread(self._service.record_feedback, webhook.provider, feedback)
             stored, duplicates = recorded.stored, recorded.duplicates
         return JSONResponse({"stored": stored, "duplicates": duplicates, "invalid": invalid})
+
+    async def follow_unsubscribe_link(self, statements: SubscriptionStatements) -> Subscription | None:
+        async with _occupy_slot(self._free_for_links):
+            return await self._run_in_thread(self._service.follow_unsubscribe_link, statements)
 
     async def get_message(self, request: Request) -> Response:
         caller = self._authenticate(request)

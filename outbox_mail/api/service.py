@@ -55,10 +55,12 @@ from outbox_mail.operations.feedback.recording import RecordedFeedback, record_f
 from outbox_mail.operations.messages.queries import fetch_message
 from outbox_mail.operations.messages.state import fetch_message_states
 from outbox_mail.operations.schema.version_check import refuse_outdated_schema
+from outbox_mail.operations.unsubscribe.subscription import Subscription, SubscriptionStatements
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.db.read_only import READ_ONLY, is_database_read_only, is_read_only_error
 from outbox_mail.outbox.db.timeouts import set_transaction_parameters
 from outbox_mail.outbox.message_state import MessageState
+from outbox_mail.outbox.write.statements import run_statements
 
 RETRY_AFTER_SECONDS: Final = 5
 _CANCEL_LOCK_TIMEOUT: Final = "1s"
@@ -115,6 +117,11 @@ class ApiService:
         """Store a provider's delivery feedback and commit."""
         with _translate_errors(), self._connect_to_supported_schema() as connection:
             return record_feedback(connection, provider, feedback)
+
+    def follow_unsubscribe_link(self, statements: SubscriptionStatements) -> Subscription | None:
+        """Run the statements of a request to the unsubscribe page, and commit. The page handles database errors."""
+        with self._database.connection() as connection, connection.transaction():
+            return run_statements(connection, statements)
 
     def get_message(self, caller: ApiCaller, id_: str, account: str | None = None) -> dict[str, Any]:
         """Return the message with this id. Raises ``ApiProblem`` (404) if this API client did not enqueue it."""

@@ -106,16 +106,21 @@ def api(
     no_tokens: Annotated[
         bool, typer.Option("--no-tokens", help="Disable authentication and accept only local clients. For development.")
     ] = False,
+    unsubscribe_template: Annotated[
+        str, typer.Option(metavar="FILE", help="A Jinja file that replaces the unsubscribe page.")
+    ] = "",
 ) -> None:
     """Run the HTTP API for producers without database access.
 
     Requires the 'api' extra. Clients and their permissions are defined in the file named by OUTBOX_MAIL_API_TOKENS.
-    The API reference is served at the root URL.
+    The API reference is served at the root URL, and the unsubscribe page under /unsubscribe/.
     """
     require_extras("the HTTP API", "api")
     arguments = [f"--host={host}", f"--port={port}"]
     if no_tokens:
         arguments.append("--no-tokens")
+    if unsubscribe_template:
+        arguments.append(f"--unsubscribe-template={unsubscribe_template}")
     _exec_module("outbox_mail.api", *arguments)
 
 

@@ -164,3 +164,14 @@ def test_admin_shows_no_other_tenants_email_without_the_function(project: Projec
 
 def test_function_raises_where_it_cannot_name_the_tenant(project: Project) -> None:
     project.run_scenario("ask_where_the_tenant_is_unknown")
+
+
+def test_unsubscribe_link_changes_its_own_tenants_choice_on_any_host(project: Project) -> None:
+    project.execute(
+        """INSERT INTO email_subscriptions (address, account, category)
+            VALUES ('ada@example.com', 'oak', 'news'), ('ada@example.com', 'birch', 'news')"""
+    )
+
+    project.run_scenario("follow_oaks_unsubscribe_link")
+
+    assert project.execute("SELECT account FROM email_subscriptions WHERE unsubscribed_at IS NOT NULL") == [("oak",)]

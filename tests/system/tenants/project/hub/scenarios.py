@@ -123,3 +123,12 @@ def ask_where_the_tenant_is_unknown() -> None:
     with schema_context("_demo"), pytest.raises(InvalidRequestError, match="_demo"):
         get_current_account()
     assert get_current_account() is None
+
+
+def follow_oaks_unsubscribe_link() -> None:
+    """The page has one address for all tenants, so it must work on any host."""
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT token FROM outbox_mail.email_subscriptions WHERE account = 'oak'")
+        path = f"/unsubscribe/{cursor.fetchone()[0].hex}"
+    for host, form in [("public", {}), ("oak", {"undo": "1"}), ("birch", {})]:
+        assert Browser(HTTP_HOST=f"{host}.example").post(path, form).status_code == 200

@@ -6,7 +6,7 @@ from django.contrib import admin
 from django.core.mail import mail_admins
 from django.db import connection
 from django.http import HttpRequest, JsonResponse
-from django.urls import path
+from django.urls import include, path
 
 from hub.emails import send_billing_notice, send_rent_reminder
 from hub.tasks import send_statement
@@ -50,6 +50,7 @@ def list_visits(request: HttpRequest) -> JsonResponse:
 
 urlpatterns = [
     path("admin/", admin.site.urls),
+    path("unsubscribe/", include("outbox_mail.django.urls")),
     path("send/", send_emails),
     path("visits/", list_visits),
     path("visits/schedule/", schedule_visits),
