@@ -136,10 +136,8 @@ POSTPONED_CODE: Final = "event_postponed"
 UNSUBSCRIBED_CODE: Final = "unsubscribed"
 """The error code of an email whose recipient has unsubscribed from its category."""
 
-CATEGORY_PATTERN: Final = "[a-z0-9][a-z0-9._-]*"
-"""A regular expression for a category. It has no capitals, so that a choice cannot miss another spelling."""
-
-MAX_CATEGORY_CHARS: Final = 100
+SAMPLE_UNSUBSCRIBE_URL: Final = "https://example.invalid/unsubscribe"
+"""Stands for the link in previews and checks. With the real one, support staff could change a person's choice."""
 
 DISMISSED_CODES: Final = (*OPERATOR_ACTION_CODES, APPLICATION_CANCEL_CODE, REPLACED_CODE, UNSUBSCRIBED_CODE)
 """The error codes of FAILED messages that were stopped on purpose, and so are not failures."""

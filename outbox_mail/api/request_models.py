@@ -173,8 +173,10 @@ class Message(_StrictModel):
         description="Emails with the same key are sent in the order in which they were submitted. An email does not "
         "wait for one that is scheduled later than itself, and only bulk email waits for bulk email.",
     )
-    essential: bool | None = Field(
-        None, description="Whether to send the email even to an address that is suppressed after a complaint."
+    category: str | None = Field(
+        None,
+        description="The kind of optional email, such as `newsletter`, from which the recipient can unsubscribe. "
+        "The email must have one recipient.",
     )
     tags: Annotated[list[Annotated[str, BeforeValidator(_validate_tag)]], Field(max_length=_MAX_TAGS)] | None = Field(
         None, description="Labels for searching and filtering."

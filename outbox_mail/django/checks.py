@@ -17,7 +17,7 @@ from outbox_mail.django.accounts import ACCOUNT_ADDRESSES, CURRENT_ACCOUNT, is_s
 from outbox_mail.django.anymail import validate_send_defaults
 from outbox_mail.django.database import get_outbox_alias
 from outbox_mail.django.mailers import find_attachment_stores, find_outbox_mailers
-from outbox_mail.django.options import merge_options, reject_keys_and_times
+from outbox_mail.django.options import merge_options, validate_default_options
 from outbox_mail.django.tenants import find_schema, get_current_account, is_public_schema
 from outbox_mail.errors import ConfigurationError, InvalidRequestError
 from outbox_mail.mail.attachments.storage_ref import StorageRef
@@ -74,7 +74,7 @@ def _check_mailers() -> Iterator[checks.CheckMessage]:
     if mailers:
         yield from check_database(get_outbox_alias())
     try:
-        merge_options(reject_keys_and_times(getattr(settings, "OUTBOX_MAIL_OPTIONS", {})))
+        merge_options(validate_default_options(getattr(settings, "OUTBOX_MAIL_OPTIONS", {})))
     except InvalidRequestError as problem:
         yield checks.Error(f"Cannot send email with OUTBOX_MAIL_OPTIONS: {problem}", id="outbox_mail.E005")
     for alias, options in mailers.items():

@@ -9,7 +9,7 @@ from django.conf import settings
 
 from outbox_mail.config.django_settings import read_variable
 from outbox_mail.config.environment import clean_environment_value
-from outbox_mail.django.options import KEYS_AND_TIMES
+from outbox_mail.django.options import NEVER_DEFAULTS
 from outbox_mail.errors import InvalidRequestError
 
 _SERVER_SETTINGS: Final = {"host": "EMAIL_HOST", "username": "EMAIL_HOST_USER", "password": "EMAIL_HOST_PASSWORD"}
@@ -24,8 +24,8 @@ def validate_connection_arguments(arguments: Mapping[str, object]) -> None:
         # Django itself passes username=None.
         if not value or name in _TRANSPORT_ARGUMENTS:
             continue
-        if name in KEYS_AND_TIMES:
-            raise InvalidRequestError(name, "cannot be a default for all of a mailer's email", KEYS_AND_TIMES[name])
+        if name in NEVER_DEFAULTS:
+            raise InvalidRequestError(name, "cannot be a default for all of a mailer's email", NEVER_DEFAULTS[name])
         if name not in _SERVER_SETTINGS:
             raise InvalidRequestError(name, "the outbox backend has no such argument", "Remove it, or fix its spelling")
         usual = (getattr(settings, _SERVER_SETTINGS[name], None), _read_provider_login().get(name))

@@ -40,6 +40,12 @@ from outbox_mail.mail.secrets.stored_parameters import (
 )
 from outbox_mail.mail.sender_domains import SenderDomains
 from outbox_mail.mail.staging_safeguards import StagingRestrictions
+from outbox_mail.mail.subscriptions.sending import (
+    add_unsubscribe_headers,
+    check_subscription,
+    find_unsubscribe_url,
+    is_optional,
+)
 from outbox_mail.mail.template_rollout import TemplateRollout
 from outbox_mail.mail.templates import TemplatePolicy, Templates
 from outbox_mail.mail.templates.html.missing_images import find_missing_images
@@ -99,6 +105,8 @@ class MailChannel:
     """The time for which a new email waits for a template or schema version that no running worker has."""
     requires_sender: bool = False
     """Whether an email waits for the operator instead of being sent from the placeholder address."""
+    unsubscribe_url: str = ""
+    """The public URL of the unsubscribe page, if it is set."""
     _get_sent_template: Callable[[UUID], SentTemplate] = field(init=False, repr=False, compare=False)
     _templates_missing_images: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
 
@@ -134,18 +142,24 @@ class MailChannel:
     def prepare(self, message: Message) -> ComposedEmail:
         """Render the template, load the attachments, then compose and sign the email.
 
-        Raises ``BudgetExceededError`` if the email must wait until other large emails release their memory.
+        Raises ``BudgetExceededError`` if the email must wait until other large emails release their memory, and
+        ``DeliveryError`` if its recipient has unsubscribed.
         """
+        link = None
+        if message.category is not None:
+            link = check_subscription(cast("Database", self.database), message, self.unsubscribe_url)
         parameters = self._load_parameters(message)
         encrypted = get_secret_names(parameters)
         if encrypted:
             parameters = decrypt_parameters(message.id, parameters, self.keys)
         if message.template in PRERENDERED_NAMES:
             content = self._load_prerendered_content(message, parameters)
+            message = add_unsubscribe_headers(message, link, content)
             attachments: Sequence[LoadedAttachment] = ()
             manifest = self.templates.get_manifest(message.template)
             placeholders: Mapping[str, Any] = build_placeholders(manifest, 1, parameters)
         else:
+            message = add_unsubscribe_headers(message, link)
             types = decrypt_parameter_types(message.id, message.parameter_types, self.keys)
             values = restore_parameters(parameters, types)
             content = self._render(message, values)
@@ -165,16 +179,9 @@ class MailChannel:
             message_id_domain=self.message_id_domain,
             dkim=self.dkim,
             staging=self.staging,
+            is_optional=is_optional(message, content),
         )
-        if self.requires_sender and mail.envelope_sender == PLACEHOLDER_SENDER:
-            raise ComposeError(
-                "default_sender_missing",
-                "sender: the email has no From address. Set OUTBOX_MAIL_DEFAULT_SENDER, or DEFAULT_FROM_EMAIL in "
-                "Django, and restart the workers. The email is then sent",
-                error_class=ErrorClass.OPERATOR,
-            )
-        if self.sender_domains is not None:
-            self.sender_domains.check_sender_allowed(mail.envelope_sender)
+        self._check_sender(mail.envelope_sender)
         if content.envelope_sender is not None:
             # Replace it only now, so that the check above applies to the From address.
             mail = replace(mail, envelope_sender=content.envelope_sender)
@@ -207,6 +214,17 @@ class MailChannel:
         except DeliveryError:
             manifest = Manifest()
         return plan_encryption(message, manifest, self.keys)
+
+    def _check_sender(self, address: str) -> None:
+        if self.requires_sender and address == PLACEHOLDER_SENDER:
+            raise ComposeError(
+                "default_sender_missing",
+                "sender: the email has no From address. Set OUTBOX_MAIL_DEFAULT_SENDER, or DEFAULT_FROM_EMAIL in "
+                "Django, and restart the workers. The email is then sent",
+                error_class=ErrorClass.OPERATOR,
+            )
+        if self.sender_domains is not None:
+            self.sender_domains.check_sender_allowed(address)
 
     def _warn_about_missing_images(
         self, message: Message, content: RenderedContent, attachments: Sequence[LoadedAttachment]
@@ -241,7 +259,13 @@ class MailChannel:
             return TemplateRollout(self.templates, self.database, self.template_grace_seconds).render(message, values)
         schema_version = message.schema_version
         sent = self._get_sent_template(message.template_version)
-        content = sent.templates.render(message.template, values, locale=message.locale, schema_version=schema_version)
+        content = sent.templates.render(
+            message.template,
+            values,
+            locale=message.locale,
+            schema_version=schema_version,
+            unsubscribe_url=find_unsubscribe_url(message),
+        )
         # A parameter may have become sensitive since the original was sent.
         placeholders = build_placeholders(self.get_manifest(message), schema_version, values)
         return replace(content, template_snapshot=sent.snapshot, placeholders={**placeholders, **content.placeholders})

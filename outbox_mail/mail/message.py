@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from outbox_mail.outbox.deliver.account_providers import AccountProvider
 
 ESSENTIAL_TAG: Final = "outbox_mail/essential"
-"""The reserved tag of an email that is sent even to an address that is suppressed after a complaint."""
+"""A tag that stored emails may have. It has no effect, and providers must not get it."""
 SENT_FROM_KEY: Final = "from"
 SENT_MESSAGE_ID_KEY: Final = "message_id"
 """The keys of an accepted recipient's outcome that record the headers if the account's settings chose the sender."""
@@ -61,6 +61,7 @@ class Message(ClaimedMessage):
     """The id of a snapshot in ``email_sent_templates``, if the row names one."""
     is_mailing: bool | None = None
     """Whether an email without a template is part of a mailing. It is read only before the claim."""
+    category: str | None = None
     deferred_bytes: int | None = None
     """The size of the parameters if they were too large to load with the claim, which leaves ``parameters`` empty."""
     default_sender: str | None = None

@@ -3,7 +3,7 @@
 from functools import partial
 from typing import Final
 
-from outbox_mail.constants import APPLICATION_CANCELLING_CODE, PARTLY_SENT_CODE, PRERENDERED_NAMES
+from outbox_mail.constants import APPLICATION_CANCELLING_CODE, PARTLY_SENT_CODE, PRERENDERED_NAMES, UNSUBSCRIBED_CODE
 from outbox_mail.mail.cancel_function import read_statement
 from outbox_mail.mail.copies import build_has_unsent_copy_sql
 from outbox_mail.mail.mailing_index import MAILING_INDEX
@@ -53,6 +53,7 @@ MAIL: Final = Outbox(
         "headers",
         "parameter_types",
         "template_version",
+        "category",
     ),
     claimed_expressions=(
         f"CASE WHEN {_IS_LARGE} THEN '{{}}' ELSE m.parameters END AS parameters",
@@ -75,7 +76,8 @@ MAIL: Final = Outbox(
     failure_event=FailureEventSql(
         type=MAIL_FAILED,
         # In the same transaction, a partly delivered email becomes SENT, and a marked one is cancelled.
-        condition=f"({HAS_ACCEPTED_RECIPIENT}) IS NOT TRUE AND NOT {_WAS_MARKED_BY_APPLICATION}",
+        condition=f"""({HAS_ACCEPTED_RECIPIENT}) IS NOT TRUE AND NOT {_WAS_MARKED_BY_APPLICATION}
+            AND m.error_code IS DISTINCT FROM '{UNSUBSCRIBED_CODE}'""",
         fields=_EVENT_FIELDS,
         idempotency_key="m.idempotency_key",
     ),

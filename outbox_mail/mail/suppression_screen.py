@@ -17,10 +17,9 @@ from outbox_mail.errors import (
 )
 from outbox_mail.mail.feedback.classifier import classify_bounce, find_status_code
 from outbox_mail.mail.feedback.model import Feedback, FeedbackKind, normalize_recipient
-from outbox_mail.mail.message import ESSENTIAL_TAG, Message
+from outbox_mail.mail.message import Message
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import ComposedEmail, RecipientOutcome, RecipientState, SendResult
-from outbox_mail.mail.templates.manifest import Manifest
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.classify import was_any_recipient_accepted
 from outbox_mail.outbox.deliver.redaction import restore_outcome_texts
@@ -52,8 +51,6 @@ class SuppressionScreen:
     """Refuses suppressed recipients, and records a hard bounce if the server says that a mailbox does not exist."""
 
     database: Database
-    get_manifest: Callable[[Message], Manifest]
-    """Returns the template settings that apply to an email."""
     record_bounces: Callable[[Connection[Any], str, Sequence[Feedback]], object]
     """Records a provider's hard bounces. It is passed in because it can emit events, which are another channel."""
 
@@ -72,7 +69,7 @@ class SuppressionScreen:
         refused = {}
         for address, key in keys.items():
             reason = reasons.get(key)
-            if not reason or (reason == FeedbackKind.COMPLAINT and self._is_essential(message)):
+            if not reason or (reason == FeedbackKind.COMPLAINT and not prepared.is_optional):
                 continue
             cause = reason.replace("_", " ")
             refused[address] = RecipientOutcome(RecipientState.REFUSED, "suppressed", f"(cause: {cause})")
@@ -106,9 +103,6 @@ class SuppressionScreen:
             _log.error(
                 "bounce_not_recorded", extra={"message_id": str(message.id), "error": get_error_class_name(error)}
             )
-
-    def _is_essential(self, message: Message) -> bool:
-        return ESSENTIAL_TAG in message.tags or self.get_manifest(message).essential
 
     def _fetch_reasons(self, addresses: Sequence[str], account: str | None) -> dict[str, str | None]:
         try:

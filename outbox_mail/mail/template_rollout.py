@@ -15,6 +15,7 @@ from outbox_mail.errors import WAITING_FOR_TEMPLATE, DatabaseUnavailableError, E
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.message import Message
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.mail.subscriptions.sending import find_unsubscribe_url
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.inventory import UNVERSIONED, find_schema_version
 from outbox_mail.mail.templates.names import is_template_name
@@ -67,6 +68,7 @@ class TemplateRollout:
                 locale=message.locale,
                 schema_version=message.schema_version,
                 is_urgent=message.priority == Priority.HIGH,
+                unsubscribe_url=find_unsubscribe_url(message),
             )
         except TemplateError as error:
             if error.code in _MISSING_CODES and is_template_name(message.template):

@@ -12,7 +12,7 @@ from uuid import UUID
 
 from uuid_utils import uuid7
 
-from outbox_mail.constants import PRERENDERED_NAMES
+from outbox_mail.constants import PRERENDERED_NAMES, SAMPLE_UNSUBSCRIBE_URL
 from outbox_mail.errors import AttachmentError, TemplateError, UsageError
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
 from outbox_mail.mail.attachments.content import LoadedAttachment
@@ -25,6 +25,7 @@ from outbox_mail.mail.message import SENT_FROM_KEY, SENT_MESSAGE_ID_KEY, Message
 from outbox_mail.mail.parameter_types.restore import restore_parameters
 from outbox_mail.mail.providers.base import ComposedEmail
 from outbox_mail.mail.secrets.stored_parameters import SECRETS, get_secret_names
+from outbox_mail.mail.subscriptions.categories import get_sample_link
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.data.parameters import ParameterSpec
 from outbox_mail.mail.templates.data.traits import apply_traits
@@ -67,12 +68,17 @@ class PreviewRequest:
     schema_version: int = 1
     lacks_sample: bool = False
     """True if the parameters are empty because the template has no sample."""
+    unsubscribe_url: str | None = SAMPLE_UNSUBSCRIBE_URL
 
     def render(self, templates: Templates) -> RenderedContent:
         """Render the template with this request's parameters. Raises ``TemplateError`` if rendering fails."""
         try:
             return templates.render(
-                self.template, self.parameters, locale=self.locale, schema_version=self.schema_version
+                self.template,
+                self.parameters,
+                locale=self.locale,
+                schema_version=self.schema_version,
+                unsubscribe_url=self.unsubscribe_url,
             )
         except TemplateError as error:
             if not self.lacks_sample or not self._needs_parameters(templates, error):
@@ -152,7 +158,7 @@ def _list_parameter_paths(analysis: TemplateAnalysis) -> list[tuple[str, ...]]:
     paths = []
     for use in analysis.used:
         is_method = f".{use.path[-1]}(" in analysis.files[use.file]
-        if not is_method and use.path[0] not in analysis.global_names | analysis.shared_variables:
+        if not is_method and use.path[0] not in analysis.global_names | analysis.shared_variables | {"unsubscribe_url"}:
             paths.append(use.path)
     parents = {path[:length] for path in paths for length in range(1, len(path))}
     return [path for path in paths if path not in parents]
@@ -199,7 +205,10 @@ def build_message_preview(
             # The value may have been an enum member, which an encrypted row does not reveal.
             if type(parameters[name]) in {str, int}:
                 parameters[name] = apply_traits(parameters[name], {"attributes": {"name": HIDDEN, "label": HIDDEN}})
-    return PreviewRequest(row["template"], parameters, locale or row["locale"], row["schema_version"])
+    link = get_sample_link(row.get("category"))
+    return PreviewRequest(
+        row["template"], parameters, locale or row["locale"], row["schema_version"], unsubscribe_url=link
+    )
 
 
 def parse_parameters_json(parameters: str) -> dict[str, Any]:

@@ -172,7 +172,7 @@ class Failed(MessageSignal):
 
 @dataclass(frozen=True, slots=True)
 class Cancelled(MessageSignal):
-    """A message that was cancelled during an attempt was not accepted, and will not be retried."""
+    """A claimed message will not be sent, because it was cancelled or its recipient has unsubscribed."""
 
     error_code: str
     """The code of the failure that ended the attempt."""

@@ -147,6 +147,7 @@ def build_email_delivery(
         template_hook=settings.template_hook,
         template_grace_seconds=settings.template_grace_seconds,
         requires_sender=is_sender_missing(settings, (provider.name for provider in providers)),
+        unsubscribe_url=settings.unsubscribe_url,
         outbox=SCREENED_MAIL,
     )
     return DeliveryPipeline(
@@ -159,7 +160,7 @@ def build_email_delivery(
         deadline_seconds=settings.send_deadline_seconds,
         send_within_seconds=settings.send_within_seconds,
         countdowns=countdowns,
-        screen=SuppressionScreen(database, mail.get_manifest, record_feedback),
+        screen=SuppressionScreen(database, record_feedback),
         account_guard=AccountFunctionGuard(plan_account_functions(settings), database),
         span=partial(_start_tracing_span, MAIL),
         staging=staging.rule if staging else None,

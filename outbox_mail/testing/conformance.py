@@ -200,7 +200,15 @@ class ProviderConformance:
 
     def test_the_reader_gets_what_was_written(self, case: ProviderCase) -> None:
         capabilities = case.provider.capabilities
-        headers = {"X-Order": "42"} if capabilities.headers else {}
+        headers = (
+            {
+                "X-Order": "42",
+                "List-Unsubscribe": "<https://news.shop.example/account/unsubscribe/0123456789abcdef0123456789abcdef>",
+                "List-Unsubscribe-Post": "List-Unsubscribe=One-Click",
+            }
+            if capabilities.headers
+            else {}
+        )
         mail = build_email(
             files=capabilities.attachments and capabilities.inline_images,
             headers=headers,

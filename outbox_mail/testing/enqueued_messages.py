@@ -12,11 +12,12 @@ from outbox_mail.dev.inbox.messages import ReceivedEmail
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.compose.prerendered import parse_prerendered_content
-from outbox_mail.mail.message import ESSENTIAL_TAG, Message
+from outbox_mail.mail.message import Message
 from outbox_mail.mail.parameter_types.restore import restore_parameters
 from outbox_mail.mail.providers.email_parts import AttachedFile, extract_bodies_and_attachments
 from outbox_mail.mail.secrets.keys import load_producer_keys
 from outbox_mail.mail.secrets.stored_parameters import decrypt_parameter_types, decrypt_parameters, get_secret_names
+from outbox_mail.mail.subscriptions.categories import get_sample_link
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.names import PLAIN
 from outbox_mail.mail.templates.plain import build_plain_content
@@ -58,7 +59,13 @@ def render_message(message: Message, *places: str | Path) -> RenderedContent:
     settings = load_project_settings({})
     sources = open_template_sources([Path(place) for place in places] or settings.templates)
     templates = Templates(sources, default_locale=settings.default_locale, hook=settings.template_hook)
-    return templates.render(message.template, values, locale=message.locale, schema_version=message.schema_version)
+    return templates.render(
+        message.template,
+        values,
+        locale=message.locale,
+        schema_version=message.schema_version,
+        unsubscribe_url=get_sample_link(message.category),
+    )
 
 
 def extract_prerendered_content(
@@ -86,6 +93,6 @@ def _serialize_entity(content: RenderedContent) -> bytes:
 
 def _build_message(row: dict[str, Any]) -> Message:
     row |= {name: datetime.fromisoformat(row[name]) for name in _TIMES if row[name]}
-    row["tags"] = [tag for tag in row["tags"] or () if tag != ESSENTIAL_TAG]
+    row["tags"] = row["tags"] or []
     # Fields that are set only when a message is claimed keep their defaults.
     return Message(**{field.name: row[field.name] for field in fields(Message) if field.name in row})

@@ -42,6 +42,7 @@ def compose(
     message_id_domain: str,
     dkim: DkimKeyRing | None = None,
     staging: StagingRestrictions | None = None,
+    is_optional: bool = False,
 ) -> ComposedEmail:
     """Build and return the complete MIME email for a message. The same inputs always produce the same bytes.
 
@@ -134,6 +135,7 @@ def compose(
         needs_smtputf8=not head.isascii(),
         template_snapshot_id=content.template_snapshot.id if content.template_snapshot else None,
         is_urgent=message.priority == Priority.HIGH,
+        is_optional=is_optional,
     )
 
 

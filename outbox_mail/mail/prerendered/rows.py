@@ -8,6 +8,7 @@ from outbox_mail.mail.prerendered.addresses import convert_address
 from outbox_mail.mail.request import build_email_option_columns
 from outbox_mail.mail.secrets.keys import load_producer_keys
 from outbox_mail.mail.secrets.stored_parameters import encrypt_parameters
+from outbox_mail.mail.subscriptions.categories import require_one_recipient
 from outbox_mail.outbox.write.table_spec import Row
 from outbox_mail.outbox.write.text_encoding import encode_array, encode_json
 
@@ -15,13 +16,15 @@ from outbox_mail.outbox.write.text_encoding import encode_array, encode_json
 def build_email_rows(request: Mapping[str, Any]) -> list[Row]:
     """Build the outbox rows for a request from ``build_request()``.
 
-    The request may also contain delivery options, such as ``priority`` and ``essential``.
+    The request may also contain delivery options, such as ``priority`` and ``category``.
 
     Unlike ``enqueue()``, this does not validate addresses, because code written for an SMTP client does not expect
     those exceptions. The worker validates every row and marks invalid rows as FAILED. Invalid recipient addresses are
     therefore put in a second row, so that the valid recipients still receive the email. That row has no idempotency
     key or ordering key.
     """
+    if request.get("category") is not None:
+        require_one_recipient(len(request["to"]) + len(request["cc"]) + len(request["bcc"]))
     groups: dict[bool, dict[str, list[str]]] = {}
     for name in ("to", "cc", "bcc"):
         for address in request[name]:

@@ -59,6 +59,8 @@ class ComposedEmail:
     """Whether a provider that cannot apply ``tracking`` sends the email anyway, as an account's own does."""
     is_urgent: bool = field(default=False, compare=False)
     """Whether the email has high priority."""
+    is_optional: bool = field(default=False, compare=False)
+    """Whether the email has a category, bulk priority or a ``List-Unsubscribe`` header."""
     outcome_details: Mapping[str, str] | None = field(default=None, repr=False, compare=False)
     """The values that the outbox stores with the outcome of each accepted recipient. Providers ignore them."""
 

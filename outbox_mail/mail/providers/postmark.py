@@ -4,7 +4,7 @@ import re
 from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
-from outbox_mail.errors import ErrorClass, FailureScope, Overload
+from outbox_mail.errors import ErrorClass, FailureScope, Overload, ProviderError, copy_error
 from outbox_mail.mail.providers.base import (
     ComposedEmail,
     ProviderCapabilities,
@@ -12,7 +12,7 @@ from outbox_mail.mail.providers.base import (
     RecipientState,
     SendResult,
 )
-from outbox_mail.mail.providers.capability_check import CapabilityError, require_supported_content
+from outbox_mail.mail.providers.capability_check import require_supported_content
 from outbox_mail.mail.providers.email_parts import AttachedFile, EmailParts, split_email
 from outbox_mail.mail.providers.http.error_rules import ErrorRule
 from outbox_mail.mail.providers.http.options import parse_api_key, parse_http_options, reject_host_and_path
@@ -25,6 +25,8 @@ from outbox_mail.text import make_printable
 _INACTIVE_CODE: Final = "406"
 _INVALID_RECIPIENT: Final = re.compile(r"(?:Invalid|Error parsing) '(?:To|Cc|Bcc)'", re.IGNORECASE)
 _FIRST_SENTENCE: Final = re.compile(r"(.+?)\.(?:\s|$)", re.DOTALL)
+_STREAM_PATTERN: Final = r"[A-Za-z0-9_-]{1,64}"
+_STREAM_CODES: Final = ("1221", "1222", "1226", "1235", "1236")
 _METADATA_PREFIX: Final = "x-pm-metadata-"
 _HEADER_FIELDS: Final = frozendict(
     {
@@ -83,7 +85,7 @@ class PostmarkProvider(HttpProvider):
         ),
         ErrorRule(
             error_class=ErrorClass.OPERATOR,
-            codes=("1221", "1222", "1226", "1235", "1236"),
+            codes=_STREAM_CODES,
             meaning="the message stream does not exist or is not an outbound stream",
             reach=FailureScope.ALL,
             hint="Check ?stream=… in the provider URL",
@@ -114,10 +116,10 @@ class PostmarkProvider(HttpProvider):
         ),
     )
 
-    def __init__(self, options: HttpOptions, stream: str = "outbound") -> None:
-        """Configure the provider. ``stream`` is the id of the Postmark message stream to send through."""
+    def __init__(self, options: HttpOptions, stream: str = "outbound", optional_stream: str | None = None) -> None:
+        """Configure the provider with the ids of the message streams for all email, and for optional email."""
         super().__init__(options)
-        self._stream = stream
+        self._stream, self._optional_stream = stream, optional_stream or stream
 
     @classmethod
     def from_url(cls, url: str) -> Self:
@@ -129,8 +131,10 @@ class PostmarkProvider(HttpProvider):
         reject_host_and_path(parts)
         query = UrlOptions(parts)
         options = parse_http_options(query, cls.api, parse_api_key(parts))
-        stream = query.text("stream", pattern=r"[A-Za-z0-9_-]{1,64}") or "outbound"
-        return cls(options, stream).apply_remaining_options(query)
+        stream = query.text("stream", pattern=_STREAM_PATTERN) or "outbound"
+        return cls(options, stream, query.text("optional_stream", pattern=_STREAM_PATTERN)).apply_remaining_options(
+            query
+        )
 
     def request(self, mail: ComposedEmail) -> ApiRequest:
         """Build the ``POST /email`` request."""
@@ -141,14 +145,7 @@ class PostmarkProvider(HttpProvider):
             "Content-Type": "application/json",
             "X-Postmark-Server-Token": self.options.key,
         }
-        payload = _build_payload(parts, self._stream)
-        if payload["MessageStream"] != self._stream:
-            # Postmark's error for an unknown stream would suspend the provider for all email.
-            raise CapabilityError(
-                "not_supported",
-                f"headers: X-PM-Message-Stream names another stream than {self._stream}. Configure a provider for "
-                "each stream, with ?stream=… in its URL",
-            )
+        payload = _build_payload(parts, self._choose_stream(mail))
         if metadata := self.forwarding.build_metadata(mail):
             payload["Metadata"] = payload.get("Metadata", {}) | metadata
         if tags := self.forwarding.select_tags(mail, 1):
@@ -156,6 +153,26 @@ class PostmarkProvider(HttpProvider):
         if mail.tracking is not None:
             payload |= {"TrackOpens": mail.tracking, "TrackLinks": "HtmlAndText" if mail.tracking else "None"}
         return ApiRequest("/email", headers, encode_json(payload))
+
+    def result(self, mail: ComposedEmail, answer: HttpResponse) -> SendResult:
+        """Convert the response. An error about any stream but the main one does not suspend the provider."""
+        try:
+            return super().result(mail, answer)
+        except ProviderError as error:
+            if error.code.removeprefix(f"{self.name}_") not in _STREAM_CODES:
+                raise
+            stream = _read_instructions(split_email(mail)).get("MessageStream", self._choose_stream(mail))
+            if stream == self._stream:
+                raise
+            problem = "the message stream does not exist or is not an outbound stream"
+            if stream == self._optional_stream:
+                message, error_class = f"{problem}. Check ?optional_stream=… in the provider URL", ErrorClass.OPERATOR
+            else:
+                message, error_class = f"{problem}. Check the X-PM-Message-Stream header", ErrorClass.PERMANENT
+            raise copy_error(error, message=message, error_class=error_class, reach=FailureScope.ONE) from None
+
+    def _choose_stream(self, mail: ComposedEmail) -> str:
+        return self._optional_stream if mail.is_optional else self._stream
 
     def refusal(self, answer: HttpResponse) -> ApiRejection | None:
         """Return an ``ApiRejection`` for a Postmark error response, or None if the email was accepted.

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from jinja2 import Template
 
+from outbox_mail.constants import SAMPLE_UNSUBSCRIBE_URL
 from outbox_mail.errors import ConfigurationError, TemplateError
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.compose.content import RenderedContent
@@ -115,12 +116,15 @@ class Templates:
         locale: str | None = None,
         schema_version: int = 1,
         is_urgent: bool = True,
+        unsubscribe_url: str | None = SAMPLE_UNSUBSCRIBE_URL,
     ) -> RenderedContent:
         """Render a template. The same files, parameters, locale and schema version always give the same output.
 
         Files are checked for changes at most once a second (see ``ReloadIntervals``), and ``RenderLimits`` bounds each
         render. Large HTML bodies that are not urgent are processed one at a time, because dozens of busy threads would
         leave an urgent email almost no share of the interpreter.
+
+        The bodies get ``unsubscribe_url``, unless it is None or a parameter has that name.
 
         Raises ``TemplateError``, naming the template, file, line and parameter but never a value. The permanent codes
         are ``template_not_found``, ``parameter_missing``, ``parameter_invalid`` (wrong type), ``template_error``
@@ -135,6 +139,8 @@ class Templates:
             # The manifest is cached separately, and get_policy() must not lag behind the rendered version.
             self._manifests.pop(name, None)
         subject = self._render_subject(loaded, values)
+        if unsubscribe_url is not None:
+            values.setdefault("unsubscribe_url", unsubscribe_url)
         text = None if loaded.text is None else self._render_file(loaded, loaded.text, values)
         html = None if loaded.html is None else self._render_file(loaded, loaded.html, values)
         images: Mapping[str, LoadedAttachment] = {}

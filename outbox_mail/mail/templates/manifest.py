@@ -56,8 +56,6 @@ class Manifest:
     """The declared parameters, or None to accept any."""
     upgrades: Mapping[int, ParameterUpgrade] = field(default_factory=dict)
     samples: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    essential: bool = False
-    """Whether the email is also sent to addresses that are suppressed because of a complaint."""
     tracking: bool | None = None
     """Whether the provider tracks opens and clicks, or None to leave that to the provider's own settings."""
     language: str | None = None
@@ -87,6 +85,7 @@ def parse_manifest(text: str) -> Manifest:
         table = parse_toml(text)
     except ValueError as error:
         raise ValueError(f"invalid TOML: {error}") from None
+    table.pop("essential", None)  # Stored templates may have it.
     values: dict[str, Any] = {"has_priority": table.pop("priority", None) is not None}
     for key, value in table.items():
         if key not in _KEYS:
@@ -181,7 +180,6 @@ _KEYS: Final[Mapping[str, tuple[str, Callable[[object], Any]]]] = {
     "delivery": ("at_most_once", _parse_delivery_mode),
     "description": ("description", _parse_text),
     "duplicate_rather_than_late": ("duplicate_rather_than_late", _parse_bool),
-    "essential": ("essential", _parse_bool),
     "expires_after_seconds": ("expires_after_seconds", _parse_seconds),
     "inline_css": ("inline_css", _parse_bool),
     "keep_days": ("keep_days", _parse_days),

@@ -18,7 +18,7 @@ from outbox_mail.operations.templates.lint_html import HtmlIssue, check_html
 MAX_SUBJECT_CHARS: Final = 100
 """The subject length that triggers a warning. Desktop clients show about 70 characters, and phones about 40."""
 TEST_ADDRESS: Final = "check@example.com"
-BUILT_IN_PARAMETERS: Final = frozenset({"schema_version"})
+BUILT_IN_PARAMETERS: Final = frozenset({"schema_version", "unsubscribe_url"})
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,6 +22,7 @@ from outbox_mail.mail.secrets.stored_parameters import (
     decrypt_parameters,
     get_secret_names,
 )
+from outbox_mail.mail.subscriptions.categories import get_sample_link
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.names import RESERVED_NAMES
 from outbox_mail.outbox.status import Status
@@ -83,7 +84,7 @@ _NAME_SETS_SQL: Final = f"""
     )
     SELECT CASE WHEN NOT is_sampled THEN id::uuid END FROM name_sets
     ORDER BY row_number() OVER (PARTITION BY template ORDER BY id), template LIMIT %(limit)s"""
-_EMAIL_SQL: Final = f"""SELECT id, template, schema_version, locale, parameters, parameter_types
+_EMAIL_SQL: Final = f"""SELECT id, template, schema_version, locale, parameters, parameter_types, category
     FROM {MAIL.table} WHERE id = %s AND status = '{Status.PENDING}'"""
 
 
@@ -187,4 +188,10 @@ def _render_email(email: Mapping[str, Any], templates: Templates, keys: KeyRing 
     if get_secret_names(parameters):
         parameters = decrypt_parameters(email["id"], parameters, keys)
     values = restore_parameters(parameters, decrypt_parameter_types(email["id"], email["parameter_types"], keys))
-    templates.render(email["template"], values, locale=email["locale"], schema_version=email["schema_version"])
+    templates.render(
+        email["template"],
+        values,
+        locale=email["locale"],
+        schema_version=email["schema_version"],
+        unsubscribe_url=get_sample_link(email["category"]),
+    )

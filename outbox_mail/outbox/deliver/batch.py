@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
+from outbox_mail.constants import UNSUBSCRIBED_CODE
 from outbox_mail.outbox.signals import Accepted, AcceptedAgain, Cancelled, Failed, Released, Retried, Signal, Withdrawn
 
 MAX_BATCH_SIZE: Final = 500
@@ -117,7 +118,7 @@ def _classify(outcome: Signal | Outcome) -> tuple[str, str | None]:
         case Released():
             group, code = "deferred", outcome.error_code
         case Cancelled():
-            group, code = "skipped", "cancelled"
+            group, code = "skipped", UNSUBSCRIBED_CODE if outcome.error_code == UNSUBSCRIBED_CODE else "cancelled"
         case Withdrawn(reason="finished" | "taken" | "gone" | "expired"):
             group, code = "skipped", outcome.reason
         case Withdrawn():

@@ -16,7 +16,7 @@ from uuid import UUID, uuid4
 import psycopg
 from psycopg import Connection
 
-from outbox_mail.constants import Priority
+from outbox_mail.constants import UNSUBSCRIBED_CODE, Priority
 from outbox_mail.errors import DatabaseUnavailableError, DeliveryError, ErrorClass
 from outbox_mail.outbox import recipient_order, relay_queries, transitions
 from outbox_mail.outbox.accounts import parse_provider_name
@@ -306,7 +306,9 @@ class DeliveryStateWriter:
         failed = Failed(
             message.id, message.kind, failure.code, message.attempt_count + 1, failure.provider, account=message.account
         )
-        signal: Accepted | Failed = failed
+        signal: Accepted | Failed | Cancelled = failed
+        if failure.code == UNSUBSCRIBED_CODE:
+            signal = Cancelled(message.id, message.kind, failure.code, account=message.account)
         if job.call and job.is_refused_write:
             # Only now is the rejection definite. A 404 that is retried may come from a proxy, after a lost response.
             # A 409 may mean that the first request is still running.

@@ -31,6 +31,7 @@ WORKER_SETUP_CODES: Final = (
     ACCOUNT_LOOKUP_CODE,
     MISSING_FUNCTION_CODE,
     "default_sender_missing",
+    "unsubscribe_url_missing",
     "invalid_default_sender",
     "parameter_key_missing",
 )

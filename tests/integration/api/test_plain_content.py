@@ -22,11 +22,11 @@ def test_email_without_template_needs_explicit_permission(api: ApiClient, api_co
         assert answer.json["field"] == field
 
 
-def test_email_can_be_essential(api: ApiClient, api_connection: Any) -> None:
-    plain = {"to": "ayse@example.com", "subject": "Reset", "text": "Hi", "tags": list(map(str, range(19)))}
-    sql = "SELECT 'outbox_mail/essential' = ANY (tags) FROM email_messages WHERE id = %s"
-
-    for essential in (True, False, None):
-        id_ = api("POST", "/messages", plain | {"essential": essential}).json["id"]
-        assert api_connection.execute(sql, [id_]).fetchone() == (bool(essential),)
-    assert api("POST", "/messages", plain | {"essential": "no"}).json["field"] == "essential"
+def test_email_can_have_a_category(api: ApiClient, api_connection: Any) -> None:
+    news = {"to": "ada@example.com", "subject": "News", "text": "News", "category": "newsletter"}
+    id_ = api("POST", "/messages", news).json["id"]
+    assert api_connection.execute("SELECT category FROM email_messages WHERE id = %s", [id_]).fetchone() == (
+        "newsletter",
+    )
+    for changes in ({"category": "News"}, {"bcc": "archive@example.com"}):
+        assert api("POST", "/messages", news | changes).json["field"] == "category"

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
+from email import message_from_string
 from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -11,7 +12,7 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from outbox_mail import enqueue
+from outbox_mail import enqueue, enqueue_message
 from outbox_mail.dev.sink.server import Sink
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.suppression_screen import SuppressionScreen
@@ -21,8 +22,6 @@ from outbox_mail.operations.feedback.suppressions import (
     list_suppressions,
     remove_suppressions,
 )
-from outbox_mail.operations.messages.resend import resend_email
-from outbox_mail.operations.privacy.redaction import redact_address
 from outbox_mail.outbox import transitions
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
@@ -34,6 +33,7 @@ from outbox_mail.testing.apis.resend import ResendApi
 from outbox_mail.testing.apis.server import ApiServer, Fault
 from outbox_mail.testing.apis.sparkpost import SparkPostApi
 from outbox_mail.testing.apis.webhook import WebhookApi
+from tests.support.event_routes import subscribe_to_feedback
 from tests.support.logins import build_role_url
 
 Connection = psycopg.Connection[Any]
@@ -48,7 +48,7 @@ def sink() -> Iterator[Sink]:
 
 @pytest.fixture
 def start_worker(database_url: str, hello: Path, sink: Sink) -> Iterator[WorkerFactory]:
-    """A function that builds a delivery pipeline with suppression on and the worker's database role."""
+    """A function that builds a delivery pipeline with the worker's database role."""
     with ExitStack() as stack:
 
         def start(**changes: Any) -> DeliveryPipeline:
@@ -57,7 +57,6 @@ def start_worker(database_url: str, hello: Path, sink: Sink) -> Iterator[WorkerF
                 "provider_url": sink.url,
                 "default_sender": "shop@example.com",
                 "templates": (str(hello),),
-                "suppression": True,
             }
             delivery = build_email_delivery(load_settings(**(defaults | changes)), Signals(), process="worker")
             stack.callback(delivery.database.close)
@@ -133,44 +132,45 @@ def test_email_without_recipients_fails_and_can_be_requeued(
     assert list_envelopes(sink) == [(addresses[0],)]
 
 
-def test_essential_template_ignores_only_complaints(
-    connection: Connection, start_worker: WorkerFactory, sink: Sink, hello: Path
-) -> None:
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    "optional",
+    [{"category": "newsletter"}, {"priority": "bulk"}, {"headers": {"list-unsubscribe": "<https://shop.example/7>"}}],
+)
+def test_complaint_stops_only_optional_email(connection, start_worker, sink, optional):
+    for kind in SuppressionKind:
+        suppress(connection, f"{kind}@example.com", kind=kind)
+    worker = start_worker(unsubscribe_url="https://shop.example/unsubscribe/")
+
+    stopped = [send(connection, worker, f"{kind}@example.com", **optional) for kind in SuppressionKind]
+    send(connection, worker, [f"{kind}@example.com" for kind in SuppressionKind])
+    send(connection, worker, "ada@example.com", **optional)
+
+    assert [fetch_state(connection, id_).error_code for id_ in stopped] == ["suppressed"] * 3
+    assert list_envelopes(sink) == [("complaint@example.com",), ("ada@example.com",)]
+
+
+def test_complaint_stops_a_finished_email_with_an_unsubscribe_header(connection, start_worker, sink):
+    suppress(connection, "ada@example.com", kind=SuppressionKind.COMPLAINT)
+    worker = start_worker()
+    for headers in ("", "List-Unsubscribe: <https://shop.example/7>\n", "List-Unsubscribe: shop.example/7\n"):
+        message = message_from_string(f"From: shop@example.com\nTo: ada@example.com\n{headers}\nHi")
+        worker.deliver(enqueue_message(connection, message))
+
+    codes = connection.execute("SELECT error_code FROM email_messages ORDER BY id").fetchall()
+    assert codes == [(None,), ("suppressed",), ("suppressed",)]
+    assert len(sink.accepted) == 1
+
+
+def test_stored_essential_email_and_template_are_sent(connection, start_worker, sink, hello):
     (hello / "RESET").mkdir()
     for name, text in {"subject.txt": "Reset", "body.txt": "Reset", "template.toml": "essential = true"}.items():
         (hello / "RESET" / name).write_text(text)
-    for kind in SuppressionKind:
-        suppress(connection, f"{kind}@example.com", kind=kind)
-    worker, everyone = start_worker(), [f"{kind}@example.com" for kind in SuppressionKind]
+    suppress(connection, "ada@example.com", kind=SuppressionKind.COMPLAINT)
 
-    ordinary = send(connection, worker, everyone)
-    send(connection, worker, everyone, template="RESET")
+    send(connection, start_worker(), "ada@example.com", template="RESET", tags=["outbox_mail/essential"])
 
-    assert fetch_state(connection, ordinary).status == "FAILED"
-    assert fetch_state(connection, ordinary).error_code == "suppressed"
-    assert list_envelopes(sink) == [("complaint@example.com",)]
-
-
-def test_essential_argument_ignores_only_complaints_and_survives_redaction_and_resend(
-    connection: Connection, start_worker: WorkerFactory, sink: Sink, database_url: str, tmp_path: Path
-) -> None:
-    for kind in SuppressionKind:
-        suppress(connection, f"{kind}@example.com", kind=kind)
-    worker, everyone = start_worker(), [f"{kind}@example.com" for kind in SuppressionKind]
-    plain = {"template": None, "parameters": None, "subject": "Reset", "text": "Requested by ali@example.com"}
-    tags = ["essential", *(f"ali@example.com {n}" for n in range(19))]
-
-    ordinary = send(connection, worker, everyone, essential=False, tags=tags, **plain)
-    send(connection, worker, everyone, essential=True)
-    id_ = send(connection, worker, everyone, essential=True, tags=tags, **plain)
-    audit, log = {"by": "ayse", "reason": "requested"}, str(tmp_path / "erasures")
-    assert redact_address(connection, MAIL, [id_], "ali@example.com", replacement="x", erasure_log_path=log, **audit)
-    settings = load_settings(database_url=database_url)
-    worker.deliver(resend_email(connection, id_, settings, idempotency_key="once", to=None, **audit).id)
-
-    assert fetch_state(connection, ordinary).status == "FAILED"
-    assert fetch_state(connection, ordinary).error_code == "suppressed"
-    assert list_envelopes(sink) == [("complaint@example.com",)] * 3
+    assert list_envelopes(sink) == [("ada@example.com",)]
 
 
 def test_retry_keeps_its_recipients_and_earlier_acceptances(
@@ -283,16 +283,6 @@ def test_email_waits_while_the_list_cannot_be_read(
     assert sink.connections == 0
 
 
-def test_tables_are_not_used_when_off(connection: Connection, start_worker: WorkerFactory, sink: Sink) -> None:
-    suppress(connection, "ali@example.com")
-    connection.execute("ALTER TABLE email_suppressions RENAME TO unused")
-
-    send(connection, start_worker(suppression=False), ["ali@example.com", "refused@example.com"])
-
-    assert list_envelopes(sink) == [("ali@example.com",)]
-    assert connection.execute("SELECT * FROM email_feedback").fetchall() == []
-
-
 @pytest.mark.parametrize(
     ("reply", "suppressed"),
     [
@@ -334,7 +324,8 @@ def test_vague_reply_to_every_recipient_suppresses_nobody(
 def test_unknown_mailbox_emits_an_event_and_suppresses_the_next_email(
     connection: Connection, start_worker: WorkerFactory
 ) -> None:
-    worker = start_worker(feedback_events=True)
+    worker = start_worker()
+    subscribe_to_feedback(connection)
 
     first, second = (send(connection, worker, "refused@example.com") for _ in range(2))
 

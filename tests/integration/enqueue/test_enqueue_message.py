@@ -286,7 +286,7 @@ def test_email_that_is_built_again_is_a_duplicate(connection: Connection) -> Non
 def test_delivery_options_are_stored_as_by_enqueue(connection: Connection) -> None:
     send_at = datetime.now(UTC) + timedelta(hours=1)
     options: dict[str, Any] = {"priority": "high", "send_at": send_at, "expires_at": send_at + timedelta(hours=1)}
-    options |= {"ordering_key": "k", "essential": True, "tags": ["order"], "entity": ("order", 42)}
+    options |= {"ordering_key": "k", "tags": ["order"], "entity": ("order", 42)}
 
     async def enqueue_async() -> None:
         async with await psycopg.AsyncConnection.connect(connection.info.dsn, password=connection.info.password) as own:

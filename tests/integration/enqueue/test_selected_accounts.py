@@ -70,7 +70,7 @@ def test_block_gives_its_account_to_status_and_cancel_calls_only(handle):
     acme, bolt, _ = emails = [enqueue(handle, **EMAIL, account=each) for each in ACCOUNTS]
     events = [emit(handle, **EVENT, account=each) for each in ACCOUNTS]
 
-    with email_options(account="acme"), email_options(essential=True):
+    with email_options(account="acme"), email_options(category="newsletter"):
         written = [enqueue(handle, **EMAIL)], [emit(handle, **EVENT)]
         assert list_emails(handle, tag="spring") == list_emails(handle, ids=emails) == [acme]
         assert list_events(handle, entities=[ORDER]) == events[:1]

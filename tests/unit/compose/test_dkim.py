@@ -27,6 +27,7 @@ from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
 from outbox_mail.mail.compose.dkim import DkimKeyRing, compute_relaxed_body_hash
 from outbox_mail.mail.compose.dkim_keys import load_dkim_keys
 from outbox_mail.mail.providers.base import ComposedEmail
+from outbox_mail.mail.subscriptions.sending import add_unsubscribe_headers
 from outbox_mail.testing.sample_rows import build_claimed_message
 
 RSA: Final = generate_private_key(65537, 2048)
@@ -146,6 +147,14 @@ def test_signature_survives_normal_relay_changes() -> None:
     passed = b"Received: from a by b\r\n" + data.replace(b"X-Tag: a\r\n", b"").replace(b"\r\n ", b"\r\n\t")
     assert verify_signatures(passed) == [True, True]
     assert "list-unsubscribe" in tag(data, "h")
+
+
+def test_signature_covers_the_one_click_headers():
+    message = add_unsubscribe_headers(build_claimed_message(category="newsletter"), f"https://x.test/u/{'a' * 32}")
+    data = compose_email(headers=message.headers).data
+    assert verify_signatures(data) == [True, True]
+    for old, new in ((b"/u/a", b"/u/b"), (b"=One-Click", b"=Two-Click")):
+        assert verify_signatures(data.replace(old, new)) == [False, False]
 
 
 def test_signature_is_deterministic_and_uses_date_header(monkeypatch: pytest.MonkeyPatch) -> None:

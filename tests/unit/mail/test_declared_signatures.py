@@ -49,8 +49,8 @@ def test_declared_defaults_of_emit_give_the_same_row_as_omitting_them() -> None:
 
 
 def test_declared_defaults_of_email_options_change_no_option() -> None:
-    with email_options(essential=True, sensitive=False), email_options(**get_defaults(email_options)):
-        assert merge_options(*list_block_options()) == {"essential": True, "sensitive": False}
+    with email_options(category="news", sensitive=False), email_options(**get_defaults(email_options)):
+        assert merge_options(*list_block_options()) == {"category": "news", "sensitive": False}
 
 
 @pytest.mark.parametrize(("function", "arguments"), [(enqueue, EMAIL), (emit, EVENT)])
@@ -78,6 +78,6 @@ def test_manifest_source_receives_only_the_arguments_that_were_passed() -> None:
             raise LookupError
 
     with pytest.raises(LookupError):
-        enqueue(None, **EMAIL, locale=None, essential=False, manifests=RejectingSource())
+        enqueue(None, **EMAIL, locale=None, category=None, manifests=RejectingSource())
 
-    assert received == [EMAIL | {"locale": None, "essential": False}]
+    assert received == [EMAIL | {"locale": None, "category": None}]

@@ -19,7 +19,7 @@ def post_request(*_: object) -> SendResult:
 @pytest.mark.parametrize(
     ("name", "header", "code"),
     [
-        ("postmark", "X-PM-Message-Stream", "not_supported"),
+        ("postmark", "X-PM-Message-Stream", "posted"),
         ("postmark", "X-SMTPAPI", "posted"),
         ("sendgrid", "X-SMTPAPI", "not_supported"),
         ("sparkpost", "X-MSYS-API", "not_supported"),
@@ -43,7 +43,7 @@ def test_postmark_obeys_its_headers():
     head += "X-PM-Metadata-Order: 7\r\nX-PM-TrackOpens: False\r\nX-PM-TrackLinks: HtmlOnly\r\n"
     mail = ComposedEmail(uuid4(), "<1@example.com>", "a@example.com", ["b@example.com"], f"{head}\r\nHi".encode())
 
-    with closing(provider_from_url("postmark://key@?stream=news&api=http://127.0.0.1:9")) as provider:
+    with closing(provider_from_url("postmark://key@?optional_stream=broadcast&api=http://127.0.0.1:9")) as provider:
         payload = json.loads(provider.request(mail).body)
 
     fields = ("MessageStream", "Tag", "Metadata", "TrackOpens", "TrackLinks")

@@ -116,7 +116,7 @@ class AtomicBackendTests(TestCase):
 
     def test_invalid_options_are_rejected(self) -> None:
         message = mail.EmailMessage(to=["ayse@example.com"])
-        for options in ({"sensitive": []}, {"essential": "no"}, {"entity": 7}, {"secret": False}, ["essential"]):
+        for options in ({"sensitive": []}, {"category": "News"}, {"entity": 7}, {"secret": False}, ["sensitive"]):
             message.outbox_options = options
             with self.assertRaises(InvalidRequestError):  # noqa: PT027 - runs without pytest
                 message.send()

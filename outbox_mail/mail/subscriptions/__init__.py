@@ -1,0 +1,1 @@
+"""Categories of optional email, and the people who have unsubscribed from them."""

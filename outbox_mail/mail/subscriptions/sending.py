@@ -1,0 +1,95 @@
+"""Checks the recipient's choice when an email with a category is sent, and gives the email a way to unsubscribe."""
+
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Final
+
+from outbox_mail.constants import UNSUBSCRIBED_CODE, Priority
+from outbox_mail.errors import ComposeError, DatabaseUnavailableError, DeliveryError, ErrorClass, InvalidRequestError
+from outbox_mail.mail.compose.content import RenderedContent
+from outbox_mail.mail.message import Message
+from outbox_mail.mail.subscriptions.categories import require_one_recipient, validate_category
+from outbox_mail.mail.subscriptions.links import FIND_OR_CREATE_SQL, identify_recipient
+from outbox_mail.outbox.db.pool import Database
+
+_HEADER: Final = "list-unsubscribe"
+_URL_IN_HEADER: Final = re.compile(r"<([^<>]+)>")
+
+
+def check_subscription(database: Database, message: Message, page_url: str) -> str | None:
+    """Return the link for an email that has a category, or None if ``page_url`` is empty.
+
+    Raises ``DeliveryError`` if the recipient has unsubscribed.
+    """
+    key = _identify_subscription(message)
+    try:
+        with database.connection() as connection:
+            rows = connection.execute(FIND_OR_CREATE_SQL, key).fetchall()
+            [(token, is_unsubscribed)] = rows or connection.execute(FIND_OR_CREATE_SQL, key).fetchall()
+    except DatabaseUnavailableError:
+        raise DeliveryError(
+            "suppressions_unavailable",
+            "the recipient's choices could not be read. The message will be retried",
+            error_class=ErrorClass.UNAVAILABLE,
+        ) from None
+    if is_unsubscribed:
+        raise DeliveryError(UNSUBSCRIBED_CODE, f"the recipient has unsubscribed from {message.category}")
+    return f"{page_url}{token}" if page_url else None
+
+
+def add_unsubscribe_headers(message: Message, link: str | None, content: RenderedContent | None = None) -> Message:
+    """Return the email with the RFC 8058 headers for our link, if it has a category and no header of the caller's.
+
+    ``content`` is that of a prerendered email. Raises ``ComposeError`` if the email would have no way to unsubscribe.
+    """
+    if message.category is None or _has_header(message, content):
+        return message
+    if link is None:
+        raise ComposeError(
+            "unsubscribe_url_missing",
+            "category: the email has no way to unsubscribe. Set OUTBOX_MAIL_UNSUBSCRIBE_URL, and restart the workers. "
+            "The email is then sent",
+            error_class=ErrorClass.OPERATOR,
+        )
+    others = {name: value for name, value in _get_headers(message).items() if name.lower() != f"{_HEADER}-post"}
+    ours = {"List-Unsubscribe": f"<{link}>", "List-Unsubscribe-Post": "List-Unsubscribe=One-Click"}
+    return replace(message, headers=others | ours)
+
+
+def find_unsubscribe_url(message: Message) -> str | None:
+    """Return the link in ``List-Unsubscribe`` if the email has a category. A web page is preferred to an address."""
+    if message.category is None:
+        return None
+    header = next((value for name, value in _get_headers(message).items() if name.lower() == _HEADER), "")
+    urls: list[str] = _URL_IN_HEADER.findall(str(header))
+    return min(urls, key=lambda url: not url.lower().startswith("http"), default=None)
+
+
+def is_optional(message: Message, content: RenderedContent) -> bool:
+    """Return whether a complaint stops the email, because it has a category, bulk priority or ``List-Unsubscribe``."""
+    return message.category is not None or message.priority == Priority.BULK or _has_header(message, content)
+
+
+def _has_header(message: Message, content: RenderedContent | None) -> bool:
+    if content and any(name.lower() == _HEADER for name, _ in content.raw_headers):
+        return True
+    return isinstance(message.headers, Mapping) and _HEADER in map(str.lower, message.headers)
+
+
+def _get_headers(message: Message) -> Mapping[str, str]:
+    if message.headers is None:
+        return {}
+    if not isinstance(message.headers, Mapping):
+        raise ComposeError("invalid_header", "headers: must be a JSON object. Correct the row and requeue the message")
+    return message.headers
+
+
+def _identify_subscription(message: Message) -> dict[str, str]:
+    recipients = [*message.to, *message.cc, *message.bcc]
+    try:
+        category = validate_category(message.category)
+        require_one_recipient(len(recipients))
+    except InvalidRequestError as error:
+        raise ComposeError("invalid_category", str(error)) from None
+    return {"address": identify_recipient(str(recipients[0])), "account": message.account or "", "category": category}
