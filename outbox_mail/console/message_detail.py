@@ -80,7 +80,7 @@ def _show_message(request: PageRequest, parameters: Mapping[str, str] | None = N
         copy_template = CopyTemplate()
         if not resend_problem or not redirect_problem:
             copy_template = choose_copy_template(row, templates, settings)
-        suppressed = find_suppressed_recipients(connection, row, templates)
+        suppressed = find_suppressed_recipients(connection, row)
     has_lost_secrets = row["status"] == Status.FAILED and has_removed_secrets(row["parameters"])
     if has_lost_secrets:
         offered[id_] = [action for action in offered[id_] if action is not REQUEUE]

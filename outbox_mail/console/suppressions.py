@@ -8,17 +8,17 @@ from starlette.routing import Route
 
 from outbox_mail.console.pages import Console, Notice, PageRequest
 from outbox_mail.errors import NotFoundError, UsageError
+from outbox_mail.mail.suppressions import Suppression, SuppressionKind
 from outbox_mail.operations.auth.console_roles import Role
+from outbox_mail.operations.feedback.address_search import build_lookup_key, format_stored_address
 from outbox_mail.operations.feedback.suppressions import (
-    Suppression,
-    SuppressionKind,
-    build_lookup_key,
     find_entries,
     list_suppressions,
     merge_suppressions,
     parse_suppression_entries,
     remove_entries,
 )
+from outbox_mail.operations.feedback.unsubscribed import list_unsubscribed
 from outbox_mail.operations.filters import split_addresses, validate_account_name
 from outbox_mail.outbox.own_names import to_stored_name, to_visible_name
 
@@ -47,10 +47,14 @@ def _show_list(request: PageRequest) -> Response:
     text = fields.get("address", "")
     with request.console.database.connection() as connection:
         found = list_suppressions(connection, search=text, after=fields.get("after", ""), limit=_PAGE_SIZE + 1)
+        unsubscribed = list_unsubscribed(connection, text, limit=_PAGE_SIZE + 1) if text else []
     has_more = len(found) > _PAGE_SIZE
     return request.render_page(
         "suppressions.html",
         suppressions=found[:_PAGE_SIZE],
+        unsubscribed=unsubscribed[:_PAGE_SIZE],
+        has_more_unsubscribed=len(unsubscribed) > _PAGE_SIZE,
+        format_address=format_stored_address,
         text=text,
         search=token,
         next=searches.put({"address": text, "after": found[_PAGE_SIZE - 1].key}) if has_more else "",
@@ -69,7 +73,7 @@ def _submit_addition(request: PageRequest) -> Response:
     validate_account_name(account)
     entries = parse_suppression_entries(addresses, SuppressionKind.MANUAL)
     with request.console.database.connection() as connection:
-        added, strengthened = merge_suppressions(
+        added, strengthened, _ = merge_suppressions(
             connection,
             entries,
             source="operator",

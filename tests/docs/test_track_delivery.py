@@ -3,15 +3,17 @@
 import json
 import re
 from base64 import b64encode
-from email import message_from_bytes
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 from urllib.parse import urlsplit
 
-from sqlalchemy import create_engine
-from sqlalchemy.orm import Session
+import psycopg
 
-from outbox_mail.mail.feedback.model import FeedbackKind
-from outbox_mail.testing.conformance import build_email
+from outbox_mail.events.destinations.config import read_destinations
+from outbox_mail.events.routes import register_routes
+from outbox_mail.mail.feedback.model import Feedback, FeedbackKind
+from outbox_mail.operations.feedback.recording import record_feedback
 from tests.support.api_client import run_api
 from tests.support.feedback_notifications import build_notification
 from tests.support.guides import read_section
@@ -30,18 +32,25 @@ def test_webhook_url_matches_the_setting(database_url: str, tmp_path: Path) -> N
     assert response.json["stored"] == 1
 
 
-def test_unsubscribe_headers_reach_the_email(database_url: str) -> None:
-    [code] = re.findall(
-        r"```python\n(.*?)```", read_section("track-delivery", "Offer one-click unsubscribe"), re.DOTALL
-    )
-    token = "t" * 120
-    engine = create_engine(database_url.replace("postgresql:", "postgresql+psycopg:", 1))
-    with Session(engine) as session:
-        exec(compile(code, "track-delivery.md", "exec"), {"session": session, "token": token})
-        headers = session.connection().exec_driver_sql("SELECT headers FROM email_messages").scalar_one()
-    engine.dispose()
+def read_block(language: str, heading: str) -> str:
+    [text] = re.findall(rf"```{language}\n(.*?)```", read_section("track-delivery", heading), re.DOTALL)
+    return text
 
-    sent = message_from_bytes(build_email(headers=headers).data)
 
-    assert sent["List-Unsubscribe"].strip() == f"<https://shop.example/unsubscribe/{token}>"
-    assert sent["List-Unsubscribe-Post"] == "List-Unsubscribe=One-Click"
+def test_hard_bounce_reaches_the_destination_and_has_a_way_back(
+    connection: psycopg.Connection[Any], tmp_path: Path
+) -> None:
+    path = tmp_path / "destinations.toml"
+    path.write_text(read_block("toml", "Notify your application"))
+    register_routes(connection, read_destinations(path, {"CRM_SECRET": "whsec_" + "QUJD" * 8}).configs)
+    guide: dict[str, Any] = {}
+    exec(compile(read_block("python", "From your application"), "track-delivery.md", "exec"), guide)
+    user = SimpleNamespace(email="Ayse@example.com")
+    bounce = Feedback(event_key="1", kind=FeedbackKind.HARD_BOUNCE, recipient=user.email)
+
+    assert record_feedback(connection, "ses", [bounce]).events == 1
+    assert guide["needs_new_address"](connection, user)
+    guide["confirm_mailbox_works"](connection, user)
+    assert not guide["needs_new_address"](connection, user)
+    guide["stop_all_email"](connection, user)
+    assert connection.execute("SELECT reason FROM email_suppressions").fetchall() == [("manual",)]

@@ -3,9 +3,7 @@
 import shlex
 import sys
 from collections import Counter
-from collections.abc import Iterable
 from dataclasses import asdict
-from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any, Final
 lazy from collections.abc import Sequence
@@ -20,10 +18,12 @@ from outbox_mail.cli.help_groups import SectionedHelpGroup
 from outbox_mail.cli.output import build_table, create_console, escape_control_characters, format_time, print_json
 from outbox_mail.cli.parsing import get_operator_name, parse_recipients, parse_time
 from outbox_mail.errors import NotFoundError, UsageError
+from outbox_mail.mail.suppressions import Suppression, SuppressionKind
 from outbox_mail.outbox.own_names import find_owner, to_visible_name
 from outbox_mail.text import format_quantity
 lazy from outbox_mail.config.files import decode_text, read_file, read_with_size_limit
 lazy from outbox_mail.operations.feedback import suppressions
+lazy from outbox_mail.operations.feedback.address_search import build_lookup_key, format_stored_address
 lazy from outbox_mail.operations.feedback.suppression_csv import (
     MAX_FILE_BYTES,
     SuppressionFile,
@@ -31,9 +31,7 @@ lazy from outbox_mail.operations.feedback.suppression_csv import (
     write_suppressions_csv,
 )
 lazy from outbox_mail.operations.feedback.suppressions import (
-    Suppression,
-    SuppressionKind,
-    build_lookup_key,
+    MergeCounts,
     explain_typos,
     export_suppressions,
     find_entries,
@@ -43,6 +41,12 @@ lazy from outbox_mail.operations.feedback.suppressions import (
     merge_suppressions,
     parse_suppression_entries,
     remove_entries,
+)
+lazy from outbox_mail.operations.feedback.unsubscribed import (
+    Unsubscribed,
+    has_unsubscribed,
+    iter_unsubscribed,
+    list_unsubscribed,
 )
 lazy from outbox_mail.operations.filters import validate_account_name
 
@@ -59,21 +63,13 @@ app = typer.Typer(
 )
 
 
-class KindChoice(StrEnum):
-    """The values of ``--kind``. They repeat ``SuppressionKind``, whose module is too slow to import at startup."""
-
-    HARD_BOUNCE = "hard_bounce"
-    COMPLAINT = "complaint"
-    MANUAL = "manual"
-
-
 _ADDRESSES_HELP: Final = "Email addresses. Pass '-' to read a list from standard input."
 Search = Annotated[str | None, typer.Option(help="Filter by all or part of the address, such as @example.com.")]
 OnlyAccount = Annotated[
     str | None, typer.Option("--account", help="Select only the entries that apply to this account alone.")
 ]
 ForAccount = Annotated[str | None, typer.Option("--account", help="Suppress only this account's emails.")]
-Kind = Annotated[KindChoice | None, typer.Option(help="Filter by the cause of the suppression.")]
+Kind = Annotated[SuppressionKind | None, typer.Option(help="Filter by the cause of the suppression.")]
 Source = Annotated[str | None, typer.Option(help="Filter by source: a provider's name, operator or import.")]
 Since = Annotated[
     str | None, typer.Option(help="Select only addresses suppressed since this time, such as 2h or 2026-07-01T09:30.")
@@ -91,11 +87,17 @@ def list_suppressions(
     limit: Annotated[int, typer.Option(min=1, max=10_000, help="Show at most this many addresses.")] = 100,
     json: options.Json = False,
 ) -> None:
-    """List suppressed addresses in alphabetical order."""
+    """List suppressed addresses in alphabetical order.
+
+    With --search, the table is followed by the categories from which the matching addresses have unsubscribed.
+    """
     filters = _parse_filters(search, kind, source, since, account)
     with connect_database() as connection:
         entries = suppressions.list_suppressions(connection, limit=limit + 1, **filters)
         shared = _list_shared_entries(connection, filters) if account and not entries else []
+        unsubscribed = []
+        if search and not json:
+            unsubscribed = list_unsubscribed(connection, search, account=account, limit=limit + 1)
     if json:
         print_json(
             [{name: value for name, value in asdict(each).items() if value is not None} for each in entries[:limit]]
@@ -106,6 +108,8 @@ def list_suppressions(
         typer.echo("No suppressed addresses match.")
     else:
         typer.echo("No addresses are suppressed.")
+    if unsubscribed:
+        _print_unsubscribed(unsubscribed[:limit])
     if shared:
         given = {"--search": search, "--kind": kind, "--source": source, "--since": since}
         command = shlex.join(["list", *(f"{name}={value}" for name, value in given.items() if value is not None)])
@@ -113,14 +117,17 @@ def list_suppressions(
             f"no entry of the account {account} matches, but {_describe_shared_entry(shared[0])}. "
             f"To include shared entries: outbox-mail suppressions {command}"
         )
-    if len(entries) > limit:
+    if max(len(entries), len(unsubscribed)) > limit:
         typer.echo("More addresses match. Increase --limit, or run outbox-mail suppressions export.", err=True)
 
 
 def _print_entries(entries: Sequence[Suppression]) -> None:
     columns = ["address", "kind", "source", "since (UTC)"]
     optional = columns[1:]
-    rows = [[each.address, each.kind.value, each.source, format_time(each.created_at)] for each in entries]
+    rows = [
+        [format_stored_address(each.address), each.kind.value, each.source, format_time(each.created_at)]
+        for each in entries
+    ]
     if any(each.account for each in entries):
         columns.insert(1, "account")
         for each, row in zip(entries, rows, strict=True):
@@ -128,26 +135,37 @@ def _print_entries(entries: Sequence[Suppression]) -> None:
     create_console().print(build_table(columns, rows, whole=("address",), optional=optional))
 
 
+def _print_unsubscribed(entries: Sequence[Unsubscribed]) -> None:
+    columns = ["address", "unsubscribed from", "since (UTC)"]
+    rows = [[format_stored_address(key.address), key.category, format_time(at)] for key, at in entries]
+    if any(each.subscription.account for each in entries):
+        columns.insert(1, "account")
+        for each, row in zip(entries, rows, strict=True):
+            row.insert(1, each.subscription.account or "(none)")
+    typer.echo()
+    create_console().print(build_table(columns, rows, whole=("address",), optional=columns[-1:]))
+
+
 @app.command()
 def add(
     addresses: Annotated[list[str], typer.Argument(metavar="ADDRESS...", help=_ADDRESSES_HELP)],
     *,
     kind: Annotated[
-        KindChoice, typer.Option(help="The cause to record. A complaint stops only optional email.")
-    ] = KindChoice.MANUAL,
+        SuppressionKind, typer.Option(help="The cause to record. A complaint stops only optional email.")
+    ] = SuppressionKind.MANUAL,
     account: ForAccount = None,
     by: options.OperatorName = None,
     reason: options.OptionalReason = None,
     json: options.Json = False,
 ) -> None:
     """Suppress addresses. If any address is invalid, nothing is added."""
-    given = parse_suppression_entries(parse_recipients(addresses), SuppressionKind(kind))
+    given = parse_suppression_entries(parse_recipients(addresses), kind)
     name = get_operator_name(by)
     with connect_database() as connection:
-        added, strengthened = merge_suppressions(
+        merged = merge_suppressions(
             connection, given, source="operator", by=name, reason=reason, account=_parse_account(account)
         )
-    _print_counts(_build_added_counts(len(given), added, strengthened), json=json)
+    _print_counts(_build_added_counts(len(given), merged), json=json)
 
 
 @app.command()
@@ -212,7 +230,7 @@ def import_file(
     ],
     *,
     kind: Annotated[
-        KindChoice | None,
+        SuppressionKind | None,
         typer.Option(
             help="The cause to record if a row specifies none. Default: manual for a plain list of addresses."
         ),
@@ -233,13 +251,15 @@ def import_file(
 
     Opt-outs are recorded as complaints. Soft bounces, active addresses and rows of an unknown type are skipped. An
     unknown type causes exit code 1 unless --skip-invalid is set. The limit is 250 MB.
+
+    Columns are read by name, in any order and letter case. A value under account limits its row to that account. A row
+    with the kind unsubscribed and a category unsubscribes the address from that category, and suppresses nothing.
     """
-    default_kind = SuppressionKind(kind) if kind else None
-    parsed = parse_suppressions_csv(_read_file(file), default_kind=default_kind, column=column)
+    parsed = parse_suppressions_csv(_read_file(file), default_kind=kind, column=column)
     for line, problem in parsed.invalid[:_MAX_REPORTED_LINES]:
         typer.echo(f"line {line}: {problem}", err=True)
     skipped = _report_skipped_rows(parsed)
-    if parsed.unknown and not parsed.entries and not parsed.invalid:
+    if parsed.unknown and not (parsed.entries or parsed.unsubscribed or parsed.invalid):
         raise UsageError(
             "file",
             "nothing was imported, because the type of the rows above is missing, unknown or contradictory",
@@ -251,15 +271,17 @@ def import_file(
             f"nothing was imported, because {len(parsed.invalid):,} of its rows had no valid address",
             "Correct them, or pass --skip-invalid",
         )
-    _require_single_account((address for address, _ in parsed.entries), _parse_account(account))
+    _check_accounts(parsed, _parse_account(account))
     _report_type_columns(parsed, kind)
     ignored = parsed.count_ignored_rows()
     if dry_run:
         counts = dict(Counter(each.value for _, each in parsed.entries))
+        if parsed.unsubscribed:
+            counts["unsubscribed"] = len(parsed.unsubscribed)
     else:
         name = get_operator_name(by)
         with connect_database() as connection:
-            added, strengthened = merge_suppressions(
+            merged = merge_suppressions(
                 connection,
                 parsed.entries,
                 source="import",
@@ -268,8 +290,12 @@ def import_file(
                 strengthen=not parsed.is_kind_assumed,
                 ignored_rows=ignored,
                 account=_parse_account(account),
+                unsubscribed=parsed.unsubscribed,
             )
-        counts = _build_added_counts(len(parsed.entries), added, strengthened)
+        counts = _build_added_counts(len(parsed.entries), merged)
+        if parsed.unsubscribed:
+            counts["unsubscribed"] = merged.unsubscribed
+            counts["already_unsubscribed"] = len(parsed.unsubscribed) - merged.unsubscribed
     if json:
         print_json({**counts, **ignored, "skipped_values": skipped})
     else:
@@ -287,19 +313,28 @@ def import_file(
 def export(*, by: options.OperatorName = None, reason: options.OptionalReason = None) -> None:
     """Write the whole list to standard output as CSV.
 
-    If some entries apply to one account only, the file has the column account, which import reads.
+    If some entries apply to one account only, the file has the column account, which import reads. Each category
+    from which someone has unsubscribed is a row with the kind unsubscribed, and a value in the column category.
     """
     with connect_database() as connection:
         entries = export_suppressions(connection, by=get_operator_name(by), reason=reason)
         # A legacy encoding could not represent every address. Excel needs the byte order mark to detect UTF-8.
         sys.stdout.reconfigure(encoding="utf-8", newline="")  # type: ignore[union-attr]
         sys.stdout.write("\ufeff")
-        write_suppressions_csv(sys.stdout, entries, with_accounts=has_account_entries(connection))
+        unsubscribed = iter_unsubscribed(connection) if has_unsubscribed(connection) else None
+        write_suppressions_csv(sys.stdout, entries, unsubscribed, with_accounts=has_account_entries(connection))
 
 
-def _require_single_account(keys: Iterable[str], account: str | None) -> None:
-    """Refuse to import a file for one account if it has the entries of another."""
-    owners = {owner for key in keys if (owner := find_owner(key))}
+def _check_accounts(parsed: SuppressionFile, account: str | None) -> None:
+    """Refuse to import a file for one account if it has the entries of another. Otherwise, mention its accounts."""
+    owners = {owner for key, _ in parsed.entries if (owner := find_owner(key))}
+    owners |= {each.account for each in parsed.unsubscribed if each.account}
+    if owners and account is None:
+        # In a file from another system, that heading may mean something else.
+        _warn(
+            f"the column account names {format_quantity(len(owners), 'account')}, such as {min(owners)}. "
+            "Each of those rows applies only to its account"
+        )
     if account is not None and (others := owners - {account}):
         raise UsageError(
             "--account",
@@ -315,7 +350,7 @@ def _parse_account(account: str | None) -> str | None:
 
 
 def _parse_filters(
-    search: str | None, kind: KindChoice | None, source: str | None, since: str | None, account: str | None
+    search: str | None, kind: SuppressionKind | None, source: str | None, since: str | None, account: str | None
 ) -> dict[str, Any]:
     for name, value in (("--search", search), ("--source", source)):
         if value is not None and not value.strip():
@@ -348,7 +383,7 @@ def _list_shared_entries(connection: Connection[Any], filters: dict[str, Any]) -
 
 
 def _describe_shared_entry(entry: Suppression) -> str:
-    return f"{entry.address} is suppressed for all accounts ({entry.kind.replace('_', ' ')})"
+    return f"{format_stored_address(entry.address)} is suppressed for all accounts ({entry.kind.replace('_', ' ')})"
 
 
 def _report_shared_entries(connection: Connection[Any], shared: Sequence[Suppression]) -> None:
@@ -379,7 +414,7 @@ def _explain_removal(connection: Connection[Any], found: set[str], missing: set[
     scope = f" for the account {account}" if account else ""
     for address in addresses[:_MAX_CHECKED_FOR_TYPOS]:
         hint = f". {hints[address]}" if address in hints else ""
-        _warn(f"{address} is not on the list{scope}{hint}")
+        _warn(f"{format_stored_address(address)} is not on the list{scope}{hint}")
     if len(addresses) > _MAX_CHECKED_FOR_TYPOS:
         _warn(f"more addresses that are not on the list: {len(addresses) - _MAX_CHECKED_FOR_TYPOS:,}")
 
@@ -401,7 +436,7 @@ def _report_skipped_rows(parsed: SuppressionFile) -> list[dict[str, object]]:
     return [{"cause": cause.value, "value": value, "rows": count} for (cause, value), count in shown]
 
 
-def _report_type_columns(parsed: SuppressionFile, kind: KindChoice | None) -> None:
+def _report_type_columns(parsed: SuppressionFile, kind: SuppressionKind | None) -> None:
     """Name the columns that decided the kinds, if they overrode ``--kind``."""
     if kind is None:
         return
@@ -419,10 +454,10 @@ def _report_type_columns(parsed: SuppressionFile, kind: KindChoice | None) -> No
     )
 
 
-def _build_added_counts(given: int, added: int, strengthened: int) -> dict[str, int]:
-    counts = {"added": added, "already_suppressed": given - added}
-    if strengthened:
-        counts["of_which_strengthened"] = strengthened
+def _build_added_counts(given: int, merged: MergeCounts) -> dict[str, int]:
+    counts = {"added": merged.added, "already_suppressed": given - merged.added}
+    if merged.strengthened:
+        counts["of_which_strengthened"] = merged.strengthened
     return counts
 
 

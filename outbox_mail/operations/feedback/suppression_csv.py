@@ -12,6 +12,9 @@ from typing import Final, NamedTuple, TextIO
 
 from outbox_mail.errors import InvalidRequestError, UsageError
 from outbox_mail.mail.addresses import MailboxError
+from outbox_mail.mail.subscriptions.categories import validate_category
+from outbox_mail.mail.suppressions import Suppression, SuppressionKind
+from outbox_mail.operations.feedback.address_search import parse_suppression_address
 from outbox_mail.operations.feedback.suppression_rows import (
     SkipCause,
     TypeColumn,
@@ -20,9 +23,9 @@ from outbox_mail.operations.feedback.suppression_rows import (
     is_type_label,
     normalize_name,
 )
-from outbox_mail.operations.feedback.suppressions import Suppression, SuppressionKind, parse_suppression_address
+from outbox_mail.operations.feedback.unsubscribed import Subscription, Unsubscribed
 from outbox_mail.operations.formatting import format_iso_utc
-from outbox_mail.outbox.own_names import Account, to_stored_name
+from outbox_mail.outbox.own_names import to_stored_name, validate_optional_account
 from outbox_mail.text import make_printable, redact_text
 
 MAX_FILE_BYTES: Final = 250_000_000
@@ -34,7 +37,7 @@ _MAX_SNIFFED_CHARS: Final = 2000
 _ADDRESS_COLUMNS: Final = ("emailaddress", "email", "recipientemail", "recipient", "contactemail", "address")
 _ADDRESS: Final = re.compile(r"[^\s@]+@\S+|[^<]*<[^\s@]+@\S+>")
 """Matches a cell that is meant as an address, valid or not, unlike a title that mentions one."""
-_PLAIN_COLUMNS: Final = frozenset({"id", "name", "firstname", "lastname", "fullname"})
+_PLAIN_COLUMNS: Final = frozenset({"id", "name", "firstname", "lastname", "fullname", "account"})
 """The headings that a plain list of addresses may have besides the address."""
 _HEADING_ADVICE: Final = (
     'Start the file with a row of headings: "email" for the addresses, and "kind" for a column of values such as '
@@ -51,6 +54,8 @@ class SuppressionFile:
     """The content of an imported file."""
 
     entries: list[tuple[str, SuppressionKind]] = field(default_factory=list)
+    unsubscribed: list[Subscription] = field(default_factory=list)
+    """The rows of the kind ``unsubscribed`` that have a category."""
     soft_bounces: int = 0
     """The number of rows that were skipped because they describe a bounce of an address that may work."""
     invalid: list[tuple[int, str]] = field(default_factory=list)
@@ -77,7 +82,7 @@ class SuppressionFile:
 
 
 _EXPORT_COLUMNS: Final = ("address", "kind", "source", "created_at")
-_ACCOUNT_EXPORT_COLUMNS: Final = (*_EXPORT_COLUMNS, "account")
+_UNSUBSCRIBED: Final = "unsubscribed"
 
 
 class _Layout(NamedTuple):
@@ -86,17 +91,44 @@ class _Layout(NamedTuple):
     address_column: int
     header: Sequence[str] = ()
 
+    def find_column(self, name: str) -> int | None:
+        """Return the position of the column with this normalized heading, unless it holds the addresses."""
+        found = [
+            index
+            for index, heading in enumerate(self.header)
+            if normalize_name(heading) == name and index != self.address_column
+        ]
+        if len(found) > 1:
+            raise UsageError(f"line {self.first_line - 1}", f"has several columns headed {name}", "Rename one")
+        return found[0] if found else None
 
-def write_suppressions_csv(file: TextIO, suppressions: Iterable[Suppression], *, with_accounts: bool = False) -> None:
-    """Write the suppressions as CSV that a spreadsheet does not evaluate and that can be imported again."""
+
+def write_suppressions_csv(
+    file: TextIO,
+    suppressions: Iterable[Suppression],
+    unsubscribed: Iterable[Unsubscribed] | None = None,
+    *,
+    with_accounts: bool = False,
+) -> None:
+    """Write CSV that a spreadsheet does not evaluate and that can be imported again.
+
+    With ``unsubscribed``, the file has the columns ``account`` and ``category``.
+    """
+    columns = [*_EXPORT_COLUMNS]
+    if unsubscribed is not None:
+        columns += ["account", "category"]
+    elif with_accounts:
+        columns += ["account"]
     # Quoting keeps a spreadsheet that splits at semicolons from starting a cell in the middle of an address.
     writer = csv.writer(file, quoting=csv.QUOTE_ALL)
-    writer.writerow(_ACCOUNT_EXPORT_COLUMNS if with_accounts else _EXPORT_COLUMNS)
+    writer.writerow(columns)
     for each in suppressions:
         address = _escape_formula(each.address)
         source = _escape_formula(each.source)
-        cells = [address, each.kind, source, format_iso_utc(each.created_at)]
-        writer.writerow([*cells, each.account or ""] if with_accounts else cells)
+        cells = [address, each.kind, source, format_iso_utc(each.created_at), each.account or "", ""]
+        writer.writerow(cells[: len(columns)])
+    for (address, account, category), at in unsubscribed or ():
+        writer.writerow([_escape_formula(address), _UNSUBSCRIBED, "", format_iso_utc(at), account, category])
 
 
 def _escape_formula(text: str) -> str:
@@ -129,12 +161,16 @@ def parse_suppressions_csv(
     classify = lru_cache(_MAX_COUNTED_VALUES)(partial(classify_row, columns, default_kind=default_kind))
     describe = lru_cache(_MAX_COUNTED_VALUES)(partial(_format_values, layout, columns))
     skipped: Counter[SkipCause] = Counter()
+    account_column, kind_column, category_column = map(layout.find_column, ("account", "kind", "category"))
     for line, cells in _read_data_rows(text, layout):
         if any(cells[len(layout.header) or 1 :]):
             parsed.invalid.append((line, "the row has too many values. Quote a value that contains the delimiter"))
             continue
         values = tuple(_get_cell(cells, each.position) for each in columns)
-        verdict = classify(values)
+        # In a provider's file, a category is a type of bounce.
+        is_unsubscribed = _get_cell(cells, kind_column).lower() == _UNSUBSCRIBED
+        category = _get_cell(cells, category_column) if is_unsubscribed else ""
+        verdict = None if category else classify(values)
         if isinstance(verdict, SkipCause):
             skipped[verdict] += 1
             key = verdict, describe(values)
@@ -142,29 +178,25 @@ def parse_suppressions_csv(
                 parsed.skipped_values[key] += 1
             continue
         try:
-            entry_key = to_stored_name(_parse_account_cell(cells, layout), _parse_address_cell(cells, layout))
-            parsed.entries.append((entry_key, verdict))
+            address = _parse_address_cell(cells, layout)
+            account = validate_optional_account(_get_cell(cells, account_column) or None)
+            if verdict is None:
+                parsed.unsubscribed.append(Subscription(address, account or "", validate_category(category)))
+            else:
+                parsed.entries.append((to_stored_name(account, address), verdict))
         except MailboxError as error:
             parsed.invalid.append((line, error.problem))
         except InvalidRequestError as error:
-            parsed.invalid.append((line, f"the account {error.problem}"))
+            parsed.invalid.append((line, f"the {error.field} {error.problem}"))
     parsed.soft_bounces = skipped[SkipCause.SOFT_BOUNCE]
     parsed.active = skipped[SkipCause.ACTIVE]
     parsed.unknown = skipped[SkipCause.UNKNOWN]
     return parsed
 
 
-def _parse_account_cell(cells: Sequence[str], layout: _Layout) -> str | None:
-    """Return the account of a row of our own export. In a provider's file, such a column means something else."""
-    if layout.header != list(_ACCOUNT_EXPORT_COLUMNS):
-        return None
-    text = _get_cell(cells, len(_EXPORT_COLUMNS))
-    return Account(text).id if text else None
-
-
-def _get_cell(cells: Sequence[str], index: int) -> str:
-    """Return a cell, or an empty string if the row is too short."""
-    if index < len(cells):
+def _get_cell(cells: Sequence[str], index: int | None) -> str:
+    """Return a cell, or an empty string if the row is too short or the file has no such column."""
+    if index is not None and index < len(cells):
         return cells[index]
     return ""
 
@@ -191,7 +223,7 @@ def _reject_unread_types(text: str, layout: _Layout) -> None:
 
 
 def _find_other_column(text: str, layout: _Layout, matches: Callable[[str], bool]) -> str | None:
-    """Return the heading of a column that has a matching value, other than the address, a name or an id."""
+    """Return the heading of a column that has a matching value, other than the address, name, id or account."""
     others = {index for index, heading in enumerate(layout.header) if normalize_name(heading) not in _PLAIN_COLUMNS}
     others.discard(layout.address_column)
     if others:

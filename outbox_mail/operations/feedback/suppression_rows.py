@@ -11,7 +11,7 @@ from unicodedata import normalize
 
 from outbox_mail.mail.feedback.classifier import BounceLabel, classify_bounce
 from outbox_mail.mail.feedback.model import FeedbackKind
-from outbox_mail.operations.feedback.suppressions import SuppressionKind
+from outbox_mail.mail.suppressions import SuppressionKind
 
 
 class SkipCause(StrEnum):
@@ -168,8 +168,8 @@ def classify_row(
 ) -> SuppressionKind | SkipCause:
     """Return the kind of suppression that the values of the type columns state, or the cause for skipping the row.
 
-    ``default_kind`` applies only if the values state nothing. An opt-out is stored as a complaint, because neither may
-    block essential email.
+    ``default_kind`` applies only if the values state nothing. An opt-out is stored as a complaint, because both stop
+    only optional email.
     """
     cells = [(value, _read_cell(column, value)) for column, value in zip(columns, values, strict=True)]
     meanings = {meaning for _, meaning in cells}

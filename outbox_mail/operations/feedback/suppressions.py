@@ -6,18 +6,23 @@ An entry that applies to one account is stored under that account's own name for
 import string
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from datetime import datetime
-from enum import StrEnum
-from typing import Any, Final
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
 
 from psycopg import Connection
 
 from outbox_mail.errors import UsageError
-from outbox_mail.mail.addresses import MailboxError, parse_mailbox
-from outbox_mail.mail.feedback.model import normalize_recipient
+from outbox_mail.mail.addresses import MailboxError
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.mail.suppressions import Suppression, SuppressionKind, build_suppression
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
+from outbox_mail.operations.feedback.address_search import (
+    AddressSearch,
+    build_lookup_key,
+    format_stored_address,
+    parse_suppression_address,
+)
+from outbox_mail.operations.feedback.unsubscribed import Subscription, store_unsubscribed
 from outbox_mail.operations.filters import Moment, build_timestamp_parameters, build_timestamp_sql
 from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.own_names import (
@@ -25,7 +30,6 @@ from outbox_mail.outbox.own_names import (
     build_visible_name_sql,
     find_owner,
     to_stored_name,
-    to_visible_name,
 )
 from outbox_mail.outbox.records import sanitize_error_text
 
@@ -39,35 +43,12 @@ _ADD_SQL: Final = """INSERT INTO email_suppressions AS s (address, reason, sourc
     RETURNING s.xmax = 0 AS is_new"""
 
 
-class SuppressionKind(StrEnum):
-    """The cause of a suppression. Essential emails are still sent after a complaint, which includes an opt-out."""
+class MergeCounts(NamedTuple):
+    """The numbers of entries that were added and strengthened, and of categories that people have newly left."""
 
-    HARD_BOUNCE = "hard_bounce"
-    COMPLAINT = "complaint"
-    MANUAL = "manual"
-
-
-@dataclass(frozen=True, slots=True)
-class Suppression:
-    """One address on the suppression list."""
-
-    address: str
-    kind: SuppressionKind
-    source: str
-    """The name of the provider that reported the address, or ``operator`` or ``import``."""
-    created_at: datetime
-    account: str | None = None
-    """The only account whose emails are suppressed, or None if all are."""
-
-    @property
-    def key(self) -> str:
-        """The entry's primary key, which must not be shown."""
-        return to_stored_name(self.account, self.address)
-
-
-def parse_suppression_address(text: str) -> str:
-    """Return the address in the form that the list stores. Raise ``MailboxError`` if it is invalid."""
-    return normalize_recipient(parse_mailbox(text).envelope)
+    added: int
+    strengthened: int
+    unsubscribed: int
 
 
 def list_suppressions(
@@ -86,18 +67,18 @@ def list_suppressions(
 
     ``search`` is all or part of an address, and ``after`` is the last key of the previous page.
     """
+    term = AddressSearch(search)
     parameters = {
-        "search": build_lookup_key(search),
+        "search": term.key,
         "kind": kind and str(kind),
         "source": source and sanitize_error_text(source),
-        "after": after,
         "account": account,
         "limit": limit,
         **build_timestamp_parameters("since", since),
     }
     conditions = ["address > %(after)s"]
     if search:
-        conditions.append(f"strpos({_ADDRESS}, %(search)s) > 0")
+        conditions.append(term.build_condition(_ADDRESS))
     if account is not None:
         conditions.append(f"{_ACCOUNT} = %(account)s")
     if only_shared:
@@ -108,16 +89,14 @@ def list_suppressions(
         conditions.append("source = %(source)s")
     if since is not None:
         conditions.append(f"created_at >= {build_timestamp_sql('since')}")
-    rows = connection.execute(
-        f"""SELECT address, reason, source, created_at FROM email_suppressions
-            WHERE {" AND ".join(conditions)} ORDER BY address LIMIT %(limit)s""",
-        parameters,
-    )
-    return [_build_entry(*row) for row in rows]
+    sql = f"""SELECT address, reason, source, created_at FROM email_suppressions
+        WHERE {" AND ".join(conditions)} ORDER BY address LIMIT %(limit)s"""
 
+    def fetch_page(last: Suppression | None) -> list[Suppression]:
+        rows = connection.execute(sql, parameters | {"after": last.key if last else after})
+        return [build_suppression(*row) for row in rows]
 
-def _build_entry(key: str, reason: str, source: str, created_at: datetime) -> Suppression:
-    return Suppression(to_visible_name(key), SuppressionKind(reason), source, created_at, find_owner(key))
+    return term.collect(fetch_page, attrgetter("address"), limit)
 
 
 def has_account_entries(connection: Connection[Any]) -> bool:
@@ -170,7 +149,8 @@ def store_suppressions(
     connection: Connection[Any], entries: Iterable[tuple[str, SuppressionKind]], **options: Any
 ) -> int:
     """Call ``merge_suppressions()``, and return how many entries were added or changed."""
-    return sum(merge_suppressions(connection, entries, **options))
+    counts = merge_suppressions(connection, entries, **options)
+    return counts.added + counts.strengthened
 
 
 def merge_suppressions(
@@ -183,11 +163,12 @@ def merge_suppressions(
     strengthen: bool = True,
     ignored_rows: Mapping[str, int] | None = None,
     account: str | None = None,
-) -> tuple[int, int]:
-    """Store parsed addresses in one transaction, and return the numbers of added and of strengthened entries.
+    unsubscribed: Iterable[Subscription] = (),
+) -> MergeCounts:
+    """Store parsed addresses, and the categories that people have left, in one transaction.
 
-    An existing entry changes only if ``strengthen`` is true, the entry is a complaint, and the new kind also blocks
-    essential emails. It keeps its source and time, so that undoing an import by those filters does not remove the
+    An existing entry changes only if ``strengthen`` is true, the entry is a complaint, and the new kind stops all
+    email. It keeps its source and time, so that undoing an import by those filters does not remove the
     complaint. ``ignored_rows`` are an import's other counts, for the audit log. With ``account``, the entries apply
     only to that account's emails.
     """
@@ -205,13 +186,15 @@ def merge_suppressions(
             added += sum(is_new for (is_new,) in rows)
             changed += len(rows)
         about = {"addresses": changed, "source": source, "given": Counter(kind.value for kind in kinds.values())}
-        about |= {cause: count for cause, count in (ignored_rows or {}).items() if count}
+        choices = (each._replace(account=each.account or account or "") for each in unsubscribed)
+        left = store_unsubscribed(connection, choices)
+        about |= {name: count for name, count in {"unsubscribed": left, **(ignored_rows or {})}.items() if count}
         _add_audit_entry(connection, "suppress", actor, note, about)
     if changed >= _BATCH_SIZE:
         # Workers keep a query plan for a small table until it is analyzed. PostgreSQL skips this unless the role owns
         # the table, which leaves it to autovacuum.
         connection.execute("ANALYZE (SKIP_LOCKED) email_suppressions")
-    return added, changed - added
+    return MergeCounts(added, changed - added, left)
 
 
 def remove_suppressions(
@@ -247,7 +230,7 @@ def find_entries(connection: Connection[Any], addresses: Iterable[str]) -> list[
             WHERE {_ADDRESS} IN (SELECT unnest(%b::text[])) ORDER BY address""",
         [list(addresses)],
     )
-    return [_build_entry(*row) for row in rows]
+    return [build_suppression(*row) for row in rows]
 
 
 def explain_typos(connection: Connection[Any], keys: Iterable[str], account: str | None = None) -> dict[str, str]:
@@ -266,7 +249,7 @@ def explain_typos(connection: Connection[Any], keys: Iterable[str], account: str
     listed = {each.address for each in entries if account is None or each.account in {None, account}}
     for key, candidates in corrections.items():
         if similar := candidates & listed:
-            hints[key] = f"Did you mean {min(similar)}?"
+            hints[key] = f"Did you mean {format_stored_address(min(similar))}?"
     return hints
 
 
@@ -281,15 +264,6 @@ def _list_typo_corrections(text: str) -> set[str]:
             corrections.add(before + other + character + after)
             corrections.add(before + other + after)
     return corrections
-
-
-def build_lookup_key(text: str) -> str:
-    """Return an address, or part of one, in the form that the list stores."""
-    try:
-        return parse_suppression_address(text)
-    except MailboxError:
-        # Providers also report invalid addresses, and a search may be only part of an address.
-        return normalize_recipient(sanitize_error_text(text))
 
 
 def _split_into_batches(addresses: Iterable[str]) -> Iterator[Sequence[str]]:

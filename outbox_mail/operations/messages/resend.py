@@ -11,11 +11,9 @@ from psycopg import Connection
 from psycopg.types.json import Jsonb
 from uuid_utils import uuid7
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE, PARTLY_SENT_CODE
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, PARTLY_SENT_CODE, Priority
 from outbox_mail.errors import (
     AttachmentError,
-    ConfigurationError,
-    DeliveryError,
     NotFoundError,
     RefusedError,
     UsageError,
@@ -26,7 +24,7 @@ from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.copies import build_copy_key
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
 from outbox_mail.mail.feedback.model import FeedbackKind, normalize_recipient
-from outbox_mail.mail.message import ESSENTIAL_TAG, is_erased_mailbox
+from outbox_mail.mail.message import is_erased_mailbox
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.secrets.keys import SETTING, UnknownKeyError, parse_encryption_keys
 from outbox_mail.mail.secrets.stored_parameters import (
@@ -38,6 +36,7 @@ from outbox_mail.mail.secrets.stored_parameters import (
 from outbox_mail.mail.suppression_screen import SUPPRESSION_REASONS_SQL
 from outbox_mail.mail.templates.names import PLAIN, PRERENDERED, PRERENDERED_READABLE
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
+from outbox_mail.operations.feedback.address_search import format_stored_address
 from outbox_mail.operations.filters import validate_text
 from outbox_mail.operations.formatting import format_time_with_zone
 from outbox_mail.operations.messages.action_registry import APPLICATION_CANCEL_NOTICE, DISCARD
@@ -56,6 +55,9 @@ if TYPE_CHECKING:
 
 _STORE_TIMEOUT_SECONDS: Final = 5.0
 _CANCELLED_PROBLEM: Final = f"{APPLICATION_CANCEL_NOTICE}, so it cannot be resent"
+_FIND_UNSUBSCRIBED_SQL: Final = """
+    SELECT address FROM email_subscriptions
+    WHERE address = ANY (%s) AND account = %s AND category = %s AND unsubscribed_at IS NOT NULL"""
 # The row is copied as JSON text, so that Python never rounds a number. A mailbox may drop an email whose Message-ID it
 # has seen before.
 _COPY_SQL: Final = f"""
@@ -128,7 +130,7 @@ def resend_email(
     if template.problem:
         raise RefusedError(template.problem)
     _require_attachments(connection, row, settings)
-    suppressed = find_suppressed_recipients(connection, {**row, **recipients}, templates)
+    suppressed = find_suppressed_recipients(connection, {**row, **recipients})
     changes: dict[str, Any] = {"id": str(new_id), "idempotency_key": key, "is_mailing": None, **recipients}
     if row["sender"] is None or is_erased_mailbox(row["sender"]):
         # Routing rules would otherwise match the From address of the current template.
@@ -153,10 +155,8 @@ def resend_email(
         connection.execute(f"UPDATE {MAIL.table} SET template_version = %s WHERE id = %s", [template.version, copy])
         # Checked after the insert, so that a repeated request still returns its copy.
         _reject_second_copy(connection, row)
-        if suppressed.stops_email:
-            raise RefusedError(
-                f"The email was not resent. {suppressed.warning} Use another address, or remove the suppression first"
-            )
+        if suppressed.remedy:
+            raise RefusedError(f"The email was not resent. {suppressed.warning} {suppressed.remedy}")
         about = {"original": str(id_), "copy": str(copy)}
         if recipients:
             about["redirected"] = "yes"
@@ -235,41 +235,44 @@ def _discard(connection: Connection[Any], id_: UUID, by: str, reason: str) -> bo
 
 
 class SuppressedRecipients(NamedTuple):
-    """The effect of the suppression list on an email."""
+    """The effect of the suppression list, or of the recipient's choice, on a copy of an email."""
 
     warning: str = ""
-    stops_email: bool = False
-    """Whether it is certain that no recipient would receive the email."""
+    remedy: str = ""
+    """What the operator can do if no recipient would receive the copy. Otherwise, it is empty."""
 
 
-def find_suppressed_recipients(
-    connection: Connection[Any], row: Mapping[str, Any], templates: TemplateCache
-) -> SuppressedRecipients:
-    """Return the effect of the suppression list on a copy of an email."""
+def find_suppressed_recipients(connection: Connection[Any], row: Mapping[str, Any]) -> SuppressedRecipients:
+    """Return which recipients a worker would leave out of a copy of an email."""
     addresses = set(list_addresses(row))
+    if row["category"] is not None:
+        key = [list(addresses), row["account"] or "", row["category"]]
+        for (address,) in connection.execute(_FIND_UNSUBSCRIBED_SQL, key):
+            return SuppressedRecipients(
+                f"{format_stored_address(address)} has unsubscribed from {row['category']}, "
+                "and will not receive a copy.",
+                "The person must subscribe again first",
+            )
     reasons = connection.execute(SUPPRESSION_REASONS_SQL, [list(addresses), row["account"]])
-    causes = [(address, cause) for address, cause in reasons if cause]
-    is_essential = any(cause == FeedbackKind.COMPLAINT for _, cause in causes) and _is_essential(row, templates)
-    if is_essential:
-        causes = [(address, cause) for address, cause in causes if cause != FeedbackKind.COMPLAINT]
+    causes = [
+        f"{format_stored_address(address)} ({cause.replace('_', ' ')})"
+        for address, cause in reasons
+        if cause and (cause != FeedbackKind.COMPLAINT or _is_optional(row))
+    ]
     if not causes:
         return SuppressedRecipients()
-    listed = ", ".join(f"{address} ({cause.replace('_', ' ')})" for address, cause in causes)
-    is_certain = is_essential is not None
     verb = "is" if len(causes) == 1 else "are"
-    outcome = "will not receive" if is_certain else "may not receive"
     return SuppressedRecipients(
-        f"{listed} {verb} on the suppression list, and {outcome} a copy.",
-        stops_email=is_certain and len(causes) == len(addresses),
+        f"{', '.join(causes)} {verb} on the suppression list, and will not receive a copy.",
+        "Use another address, or remove the suppression first" if len(causes) == len(addresses) else "",
     )
 
 
-def _is_essential(row: Mapping[str, Any], templates: TemplateCache) -> bool | None:
-    """Return whether the email is sent despite a complaint, or None if its template cannot be read."""
-    try:
-        return ESSENTIAL_TAG in (row["tags"] or ()) or templates.load_manifest(row).essential
-    except DeliveryError, ConfigurationError:
-        return None
+def _is_optional(row: Mapping[str, Any]) -> bool:
+    """Return whether a complaint stops the email. The worker also finds a header that only a MIME body has."""
+    headers = row["headers"] if isinstance(row["headers"], Mapping) else {}
+    has_header = "list-unsubscribe" in map(str.lower, headers)
+    return row["category"] is not None or row["priority"] == Priority.BULK or has_header
 
 
 def find_resend_problem(row: Mapping[str, Any]) -> str:

@@ -184,15 +184,12 @@ def test_named_providers_and_plugins_use_their_own_format(
     }
     monkeypatch.syspath_prepend(tmp_path)
     request.addfinalizer(lambda: sys.modules.pop("pigeon_post", None))
-    before = [count_rows(api_connection, table) for table in ("email_suppressions", "outbox_events")]
     with run_api_in_thread(api_database, tmp_path, **settings) as api:
         assert post(api, "main", build_notification("brevo", HARD, "n1", "n@example.com"), secret).json["stored"] == 1
         bounce = build_notification("mailgun", HARD, "n2", "n@example.com")
         assert post(api, "mailgun", bounce, secret).json["stored"] == 1
         receipt = post(api, "coop", [{}, {"lost": "n@example.com"}], secret).json
     assert receipt == {"stored": 1, "duplicates": 0, "invalid": 1}
-    # Suppression and events are off by default.
-    assert [count_rows(api_connection, table) for table in ("email_suppressions", "outbox_events")] == before
 
 
 @pytest.mark.parametrize(

@@ -10,19 +10,12 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox_mail.cli.commands.suppressions import KindChoice
-from outbox_mail.operations.feedback.suppressions import SuppressionKind
 from tests.support.commands import InProcessRunner
 from tests.support.logins import build_role_url
 
 
 def fetch_kinds(connection: psycopg.Connection[Any]) -> dict[str, str]:
     return dict(connection.execute("SELECT address, reason FROM email_suppressions").fetchall())
-
-
-@pytest.mark.quick
-def test_every_kind_is_a_choice() -> None:
-    assert list(map(str, KindChoice)) == list(map(str, SuppressionKind))
 
 
 @pytest.mark.quick

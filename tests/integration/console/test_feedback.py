@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from psycopg.types.json import Jsonb
 
+from outbox_mail import unsubscribe
 from outbox_mail.console.auth import AccessPolicy
 from outbox_mail.operations.audit_log import list_audit_entries
 from outbox_mail.operations.auth.console_users import read_users_file
@@ -215,6 +216,19 @@ def test_bulk_action_never_ignores_the_feedback_filter(connection: Connection, b
     assert 'name="reason"' not in console.get("/act?action=requeue&feedback=bounced").text
     for query in ("feedback=lost", "feedback=bounced&status=FAILED"):
         assert console.get(f"/messages?{query}").status_code == 400
+
+
+def test_search_shows_the_address_as_written_and_its_categories(connection: Connection, browse) -> None:
+    console = browse()
+    typed = "zoe@straße.example, Gil <g@x.example>"
+    assert "Added 2 of 2" in console.submit("/suppressions", "/suppressions/add", addresses=typed, reason="a").text
+    unsubscribe(connection, "zoe@straße.example", "spring-offers", account="gym")
+
+    page = console.submit("/suppressions", "/suppressions", address="straße").text
+
+    assert re.findall(r"<strong>(.*@.*)</strong>", page) == ["zoe@straße.example"] * 2
+    assert "spring-offers" in page
+    assert 'suppressions">Suppressions' in console.get("/").text
 
 
 def test_strengthened_suppression_is_not_counted_as_added(connection: Connection, browse) -> None:

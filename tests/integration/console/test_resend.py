@@ -9,6 +9,7 @@ from uuid import UUID
 import psycopg
 import pytest
 
+from outbox_mail import unsubscribe
 from outbox_mail.operations.audit_log import list_audit_entries
 from outbox_mail.operations.feedback.suppressions import SuppressionKind, add_suppressions
 from tests.support.commands import InProcessRunner
@@ -125,14 +126,29 @@ def test_console_refuses_a_resend_to_a_suppressed_address(
     assert resend(console, sent, to="ada@example.com").status_code == 200
 
 
-def test_complaint_does_not_stop_the_resend_of_essential_email(
-    connection: Connection, browse: Callable[..., Browser]
-) -> None:
-    ordinary, essential = insert_sent(connection), insert_sent(connection, essential=True)
+def test_complaint_stops_only_the_resend_of_optional_email(connection: Connection, run: InProcessRunner) -> None:
+    options = [
+        {},
+        {"category": "news"},
+        {"priority": "bulk"},
+        {"headers": {"list-unsubscribe": "<mailto:a@b.example>"}},
+    ]
+    ids = [insert_sent(connection, **each) for each in options]
     suppress(connection, "ada@exmaple.com", SuppressionKind.COMPLAINT)
-    console = browse()
 
-    assert [resend(console, id_).status_code for id_ in (ordinary, essential)] == [409, 200]
+    assert [run("resend", str(id_), "--reason", "ticket 7").code for id_ in ids] == [0, 1, 1, 1]
+
+
+def test_resend_to_someone_who_has_unsubscribed_is_refused(connection: Connection, run: InProcessRunner) -> None:
+    left, other = (insert_sent(connection, category="news", account=name) for name in ("gym", "dentist"))
+    unsubscribe(connection, "ada@exmaple.com", "news", account="gym")
+
+    refused = run("resend", str(left), "--reason", "ticket 7")
+
+    assert refused.code == 1
+    assert "ada@exmaple.com has unsubscribed from news" in refused.err
+    assert run("resend", str(other), "--reason", "ticket 7").code == 0
+    assert connection.execute("SELECT category FROM email_messages WHERE status = 'PENDING'").fetchall() == [("news",)]
 
 
 def test_command_names_suppressed_recipients(connection: Connection, run: InProcessRunner) -> None:
@@ -146,7 +162,7 @@ def test_command_names_suppressed_recipients(connection: Connection, run: InProc
     assert "ada@exmaple.com (hard bounce)" in refused.err
     assert partial.code == 0
     assert "ada@exmaple.com (hard bounce)" in partial.err
-    assert len(list_pending(connection)) == 2
+    assert len(list_pending(connection)) == 1
 
 
 @pytest.mark.parametrize("to", ["ada@exmaple.com", "Grace <GRACE@example.com>", "linus@example.com"])

@@ -186,7 +186,7 @@ def test_hold_of_an_earlier_provider_has_no_secret(harness: Any) -> None:
 
 
 def test_bounce_is_classified_from_the_original_reply(harness: Any) -> None:
-    screen = SuppressionScreen(harness.delivery.database, harness.delivery.channel.get_manifest, record_feedback)
+    screen = SuppressionScreen(harness.delivery.database, record_feedback)
     harness.delivery = replace(harness.delivery, screen=screen)
     about_sender = "sender address rejected"
     harness.provider.answer(ADA, RecipientOutcome(RecipientState.REFUSED, "550", f"5.1.1 {about_sender}"))

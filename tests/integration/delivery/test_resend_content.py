@@ -19,7 +19,6 @@ from outbox_mail.errors import RefusedError
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.retention import apply_email_retention
 from outbox_mail.mail.templates.storage.snapshots import delete_unused_snapshots, load_snapshot
-from outbox_mail.operations.feedback.suppressions import SuppressionKind, add_suppressions
 from outbox_mail.operations.messages.action_registry import REQUEUE
 from outbox_mail.operations.messages.actions import apply_action
 from outbox_mail.operations.messages.resend import ResendResult, resend_email
@@ -383,17 +382,3 @@ def test_old_delivery_policy_applies_only_if_the_template_is_gone(shop: Shop, is
     shop.sink.behaviour.faults = [Fault(SmtpStep.END, FaultAction.CLOSE)]
 
     assert shop.deliver(shop.resend(id_).id)["status"] == status
-
-
-@pytest.mark.parametrize(("essential", "recipients"), [("true", 2), ("false", 1)])
-def test_complaint_is_applied_to_the_copy_of_a_removed_template(shop: Shop, essential: str, recipients: int) -> None:
-    shop.options["suppression"] = True
-    shop.write({"INVOICE/template.toml": f"essential = {essential}"})
-    id_ = shop.send_invoice(cc="ben@example.com")
-    shop.remove_template()
-    add_suppressions(shop.connection, ["ben@example.com"], kind=SuppressionKind.COMPLAINT, by="ayse", reason=None)
-
-    row = shop.deliver(shop.resend(id_).id)
-
-    assert row["status"] == "SENT"
-    assert len(shop.sink.accepted[1].recipients) == recipients

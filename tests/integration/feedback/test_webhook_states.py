@@ -24,6 +24,7 @@ from outbox_mail.operations.feedback.recording import RecordedFeedback, record_f
 from outbox_mail.testing.conformance import build_email
 from outbox_mail.testing.sample_emails import build_composed_email
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SinkBehaviour, SmtpStep
+from tests.support.event_routes import subscribe_to_feedback
 from tests.support.feedback_notifications import OCCURRED_AT, build_notification, build_ses_event
 from tests.support.logins import build_role_url
 
@@ -48,6 +49,7 @@ def _mark_sent(connection: Connection, id_: UUID, provider_id: str | None) -> No
 
 def _receive(connection: Connection, provider: str, notification: dict[str, Any]) -> RecordedFeedback:
     feedback = BUILT_IN_PARSERS[provider](notification)
+    subscribe_to_feedback(connection)
     return record_feedback(connection, provider, feedback)
 
 

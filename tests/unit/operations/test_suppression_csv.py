@@ -3,8 +3,8 @@
 import pytest
 
 from outbox_mail.errors import UsageError
+from outbox_mail.mail.suppressions import SuppressionKind
 from outbox_mail.operations.feedback.suppression_csv import SuppressionFile, parse_suppressions_csv
-from outbox_mail.operations.feedback.suppressions import SuppressionKind
 
 
 def parse(text: str, column: str | None = None) -> SuppressionFile:

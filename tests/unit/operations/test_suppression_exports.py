@@ -8,8 +8,8 @@ from collections import Counter
 import pytest
 
 from outbox_mail.errors import UsageError
+from outbox_mail.mail.suppressions import SuppressionKind
 from outbox_mail.operations.feedback.suppression_csv import parse_suppressions_csv
-from outbox_mail.operations.feedback.suppressions import SuppressionKind
 
 EXPORTS = {
     "ses": """EmailAddress,Reason,LastUpdateTime
