@@ -105,8 +105,8 @@ MAIL_GAUGES: Final = (
     ),
     Gauge(
         "outbox_mail_failed_lately",
-        "Messages that became FAILED in the last 15 minutes, except cancelled and discarded ones. Only the newest "
-        "10,000 are counted. The cause is 'account' for a failure at an account's own provider.",
+        "Messages that became FAILED in the last 15 minutes, except cancelled, discarded, unsubscribed and suppressed "
+        "ones. Only the newest 10,000 are counted. The cause is 'account' for a failure at an account's own provider.",
         ("template", "cause"),
     ),
     Gauge(

@@ -61,7 +61,7 @@ class FailureGroup(NamedTuple):
 
 
 class RecentFailures(NamedTuple):
-    """The messages that have finished in a recent period, except cancelled and discarded ones."""
+    """The messages that have finished in a recent period, except those that were stopped on purpose."""
 
     groups: Sequence[FailureGroup]
     """The newest ``MAX_COUNTED_FAILURES`` failures, largest group first."""
@@ -100,14 +100,15 @@ def count_recent_failures(connection: Connection[Any], outbox: Outbox, minutes: 
                     WHEN m.error_code ~ '{TEMPLATE_ERROR_PATTERN}' THEN '{FailureCause.TEMPLATE}'
                     WHEN m.error_code ~ '{PRODUCER_ERROR_PATTERN}' THEN '{FailureCause.PRODUCER}'
                     WHEN {USED_OWN_PROVIDER} THEN '{FailureCause.ACCOUNT}'
-                    WHEN m.error_code IN ('recipients_refused', 'suppressed') THEN '{FailureCause.RECIPIENT}'
+                    WHEN m.error_code = 'recipients_refused' THEN '{FailureCause.RECIPIENT}'
                     ELSE '{FailureCause.OTHER}' END,
                 m.account, count(*)
             FROM (SELECT m.{outbox.kind} AS kind, m.error_code, m.provider, m.account FROM {outbox.table} m
                 WHERE m.status = '{Status.FAILED}' AND m.failed_at > {cutoff} AND m.error_code <> ALL (%s)
                 ORDER BY m.failed_at DESC LIMIT {MAX_COUNTED_FAILURES}) m
             GROUP BY 1, 2, 3, 4 ORDER BY 5 DESC, 2, 1, 4""",
-        [list(DISMISSED_CODES)],
+        # Every newsletter meets the suppressed addresses again, and nobody has anything to fix.
+        [[*DISMISSED_CODES, "suppressed"]],
     ).fetchall()
     [(sent,)] = connection.execute(
         f"SELECT sum(m.sent) FROM outbox_minutes m WHERE m.channel = %s AND m.at > {cutoff}", [outbox.name]

@@ -20,6 +20,7 @@ from outbox_mail.mail.secrets.bulk_update import remove_old_secrets
 from outbox_mail.mail.templates.manifest import PRERENDERED_MANIFEST
 from outbox_mail.mail.templates.names import PRERENDERED
 from outbox_mail.operations.doctor.failures import check_failures
+from outbox_mail.operations.doctor.finding import Severity
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.holds.attribute_values import ERROR_CODE, list_recent_attribute_values
 from outbox_mail.operations.messages import search
@@ -29,6 +30,7 @@ from outbox_mail.operations.messages.subjects import SubjectRenderer
 from outbox_mail.operations.status import overview
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.stats import queue_counts
+from outbox_mail.outbox.stats.failures import count_recent_failures
 from outbox_mail.outbox.stats.queue_counts import RowCount, count_by_state
 from outbox_mail.outbox.status import Status
 from outbox_mail.settings import load_settings
@@ -77,6 +79,17 @@ def test_failures_are_counted_exactly(connection: Connection, cancelled: int, ex
     counts = count_by_state(connection, MAIL)
 
     assert (counts.failed, counts.cancelled_by_application) == (RowCount(2), expected)
+
+
+@pytest.mark.parametrize(("code", "is_failure"), [("suppressed", False), ("recipients_refused", True)])
+def test_newsletter_to_suppressed_addresses_raises_no_alarm(
+    connection: Connection, code: str, is_failure: bool
+) -> None:
+    insert_failed(connection, code, 20)
+
+    # The gauge of the alert OutboxMailManyFailures has these groups.
+    assert bool(count_recent_failures(connection, MAIL).groups) is is_failure
+    assert (check_failures(connection, SETTINGS).level is Severity.PROBLEM) is is_failure
 
 
 @pytest.mark.usefixtures("failures")
