@@ -23,6 +23,7 @@ _SIGNATURE_WIDTH: Final = 80
 _SECTIONS: Final = {
     "mail": "Enqueue emails",
     "mail.cancellation": "Cancel emails",
+    "mail.subscriptions": "Unsubscribe",
     "events": "Emit events",
     "outbox.write.current_account": "Name the current account",
     "mail.statuses": "Read statuses",

@@ -13,6 +13,8 @@ REMOVED_NAMES = (
 """Patterns for the names in ``outbox_mail`` that no longer exist."""
 REMOVED_ARGUMENTS = {"copies_matter", "made_of", "remains", "stand_ins", "waits_alone"}
 """The former names of fields, which constructors accepted as keywords."""
+REMOVED_ARGUMENTS |= {"essential"}
+"""A complaint stops only optional email."""
 REMOVED_LOG_EVENTS = {"free_sent_keys_omitted"}
 """``cancel()`` no longer guesses, so it has nothing to warn about."""
 REMOVED_LOG_EVENTS |= {"email_header_ignored", "template_priority_not_applied"}
@@ -26,10 +28,12 @@ REMOVED_JSON_KEYS = {"OpenAPI: Accepted.warnings", "OpenAPI: AcceptedAll.warning
 """A mistake is now refused. The field was already omitted when it was empty."""
 REMOVED_JSON_KEYS |= {"OpenAPI: Status.blocked_until", "OpenAPI: MessageSummary.blocked_until"}
 """No email waits for a later one. This field too was omitted when it was empty."""
+REMOVED_JSON_KEYS |= {"OpenAPI: Message.essential"}
 SETTINGS_FOR_OWN_SQL = {"OUTBOX_MAIL_SCHEMA": "public"}
 """A program whose own SQL omits the schema needs these when it creates a new outbox."""
 
 
 def apply_upgrade_steps(code: str) -> str:
     """Return a program's source as its owner has to change it."""
+    code = re.sub(r"\bessential=\w+(, )?", "", code)
     return re.sub(r"\bhttpx\b", "httpx2", code)

@@ -38,6 +38,7 @@ from outbox_mail.settings import load_settings
 from outbox_mail.testing.apis.postmark import PostmarkApi
 from outbox_mail.testing.apis.server import ApiServer
 from tests.support.event_routes import configure
+from tests.support.guides import GUIDES
 from tests.support.handles import driver_url
 from tests.support.logins import build_role_url
 
@@ -309,3 +310,12 @@ def test_postmark_streams_are_independent(connection, start_worker, stream, news
     assert rows == [newsletter] * 12 + [("FAILED", "postmark_1235"), ("FAILED", "postmark_1221")] + [("SENT", None)] * 2
     streams = [json.loads(request.body)["MessageStream"] for request in server.seen]
     assert streams == [stream] * 12 + ["typo", "inbound", "outbound", "outbound"]
+
+
+def test_settings_page_example(connection):
+    guide = (GUIDES / "let-people-unsubscribe.md").read_text()
+    [example] = re.findall(r"<!-- tested: settings-page -->\n```python\n(.*?)```", guide, re.DOTALL)
+    exec(example, {"session": connection})
+    assert connection.execute("SELECT category, unsubscribed_at FROM email_subscriptions").fetchall() == [
+        ("offers", None)
+    ]
