@@ -127,7 +127,7 @@ def test_template_filter_covers_the_same_emails_as_a_pause(
 
 
 def test_enqueued_messages_omit_the_reserved_tag(send: Callable[..., UUID], connection: Connection) -> None:
-    send(essential=True)
+    send(priority="high")
 
     assert [list(message.tags) for message in list_enqueued_messages(connection)] == [[]]
 
