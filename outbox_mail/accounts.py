@@ -282,7 +282,7 @@ def erase_person(
 def erase_account(
     account: Account | str, *, reason: str, by: str = _APPLICATION, database_url: str | None = None
 ) -> ErasureResult:
-    """Cancel an account's waiting messages, and delete all its messages, remote ids, suppressions and holds.
+    """Cancel what an account has waiting, and delete its messages, remote ids, suppressions, subscriptions and holds.
 
     This commits on its own connection, and can take minutes. It is incomplete if a message is being sent.
 

@@ -5,7 +5,8 @@ DECLARE
     names text[] := ARRAY[
         'email_attempts', 'email_feedback', 'email_files_to_remove', 'email_messages', 'email_messages_archive',
         'email_outbox_files', 'email_search', 'email_search_progress', 'email_sent_template_files',
-        'email_sent_templates', 'email_suppressions', 'email_template_activations', 'email_template_files',
+        'email_sent_templates', 'email_subscriptions', 'email_suppressions',
+        'email_template_activations', 'email_template_files',
         'email_template_retention', 'email_template_versions', 'outbox_account_errors', 'outbox_alembic_version',
         'outbox_cancel_emails', 'outbox_cancel_emails_v2', 'outbox_cancel_emails_v3', 'outbox_change_remote_ids',
         'outbox_emails_without_secrets', 'outbox_event_attempts', 'outbox_event_deliveries',

@@ -13,7 +13,7 @@ BEGIN
 END $$;
 DROP TABLE
     email_attempts, email_feedback, email_files_to_remove, email_messages, email_messages_archive, email_search,
-    email_search_progress, email_sent_template_files, email_sent_templates, email_suppressions,
+    email_search_progress, email_sent_template_files, email_sent_templates, email_subscriptions, email_suppressions,
     email_template_activations, email_template_files, email_template_retention, email_template_versions,
     outbox_alembic_version, outbox_event_attempts, outbox_event_deliveries, outbox_event_deliveries_archive,
     outbox_event_entities, outbox_event_holds, outbox_event_remote_ids, outbox_event_routes, outbox_events,

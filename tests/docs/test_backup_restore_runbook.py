@@ -15,6 +15,7 @@ from outbox_mail.outbox import transitions
 from tests.support.deployment import Deployment
 from tests.support.event_receiver import Receiver
 from tests.support.restore_runbook import STEPS, RestoreRunbook, list_commands
+from tests.support.unsubscribe_sites import insert_subscription
 
 ADA, BOB, EVE = "ada@lovelace.example", "bob@example.com", "eve@example.com"
 STREET = "12 Ockham Park"
@@ -77,14 +78,14 @@ def test_runbook_sends_nothing_erased_or_suppressed(deployment: Deployment, post
         assert len(receiver.requests["crm"]) == 5
         assert len(deployment.sink.accepted) == 2
         assert shop.run("person", ADA, "--erase", "--yes").code == 0
-        assert shop.run("suppressions", "add", EVE, "--kind", "complaint").code == 0
+        assert shop.run("suppressions", "add", EVE, "--kind", "hard_bounce").code == 0
 
         shop.complete(0)
         shop.restore()
         receiver.requests.clear()
         shop.complete(1)
         kept.append(shop.emit(ADA, route=False))
-        to_complainer, new_to_bob = shop.enqueue(EVE), shop.enqueue(BOB)
+        to_suppressed, new_to_bob = shop.enqueue(EVE), shop.enqueue(BOB)
         shop.start_services()
         deployment.wait_until(lambda: not deployment.query("SELECT FROM outbox_events WHERE routed_at IS NULL"))
         shop.complete(3, 4, 5)
@@ -92,10 +93,31 @@ def test_runbook_sends_nothing_erased_or_suppressed(deployment: Deployment, post
 
     assert sorted(UUID(request.id) for request in receiver.requests["crm"]) == sorted(kept)
     assert sorted(mail.message_id[1:33] for mail in deployment.sink.accepted[2:]) == [to_bob.hex, new_to_bob.hex]
-    assert deployment.query("SELECT error_code FROM email_messages WHERE id = %s", [to_complainer]) == [("suppressed",)]
+    assert deployment.query("SELECT error_code FROM email_messages WHERE id = %s", [to_suppressed]) == [("suppressed",)]
     assert STREET not in shop.run_shell('pg_dump "$OLD"')
     shop.complete(6)
     assert ADA not in shop.run_shell('pg_dump "$OLD"')
+
+
+def test_runbook_restores_choices_but_only_the_links_in_the_backup(
+    deployment: Deployment, postgres: PostgresServer
+) -> None:
+    shop = RestoreRunbook(deployment, postgres)
+    with psycopg.connect(deployment.database_url, autocommit=True) as connection:
+        old = insert_subscription(connection, BOB)
+        shop.back_up()
+        connection.execute("UPDATE email_subscriptions SET unsubscribed_at = now()")
+        new = insert_subscription(connection, EVE, "offers", "gym", is_unsubscribed=True)
+
+    shop.complete(0)
+    shop.restore()
+    shop.complete(3)
+
+    assert deployment.query(
+        """SELECT address, account, category, token = ANY (%s) FROM email_subscriptions
+            WHERE unsubscribed_at IS NOT NULL ORDER BY 1""",
+        [[old, new]],
+    ) == [(BOB, "", "newsletter", True), (EVE, "gym", "offers", False)]
 
 
 def test_erasure_is_reapplied_in_every_state(deployment: Deployment, postgres: PostgresServer) -> None:

@@ -68,7 +68,7 @@ def erase(
     cancel them first. Filtering with --to scans the whole table.
 
     When a tenant has left, use --account with --everything. This cancels its waiting emails and events, and deletes all
-    of them, with its remote ids, suppressions and holds.
+    of them, with its remote ids, suppressions, subscriptions and holds.
 
     After restoring a backup, use --again to repeat the erasures recorded in the audit log, in
     OUTBOX_MAIL_ERASURE_LIST and in any --list file. Erased emails and events that are PENDING again are cancelled

@@ -82,9 +82,10 @@ def person(
 
     Archived emails are included. Other recipients of the same emails are counted but not named, and sensitive
     parameters stay hidden. From other people's emails and events, erasure removes only the address. Erasure also
-    removes any suppression. Email that is scheduled for the person alone is cancelled. Nothing is erased while a linked
-    record needs --owns, or while one of the person's events or due emails is awaiting delivery. The command exits with
-    0 only if the data is gone. Encrypted parameters and attachment files are not searched.
+    removes any suppression, unsubscribe link and choice to unsubscribe. Email that is scheduled for the person alone is
+    cancelled. Nothing is erased while a linked record needs --owns, or while one of the person's events or due emails
+    is awaiting delivery. The command exits with 0 only if the data is gone. Encrypted parameters and attachment files
+    are not searched.
 
     With --account, the address stays in other accounts' data, in the audit log and in a global suppression.
     """

@@ -16,7 +16,7 @@ _REMAINING_STEPS: Final = (
         "Advance your application's own id sequences. If outbox-mail stores your attachments, set "
         "OUTBOX_MAIL_RETENTION_ORPHAN_DAYS=0. Then start the application and the services, and wait three minutes."
     ),
-    "Reapply the erasures (erase --again) and the suppressions (suppressions import) since the backup.",
+    "Reapply the erasures (erase --again), suppressions and unsubscribes (suppressions import) since the backup.",
     "Repeat what operators have done since the backup. For fewer duplicates, cancel what was sent (cancel --sent-ids).",
 )
 

@@ -7,9 +7,9 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations.filters import validate_account_name
 from outbox_mail.outbox.accounts import build_account_part_sql
 from outbox_mail.outbox.own_names import build_owner_sql
-from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE
+from outbox_mail.outbox.records import FAILURE_ENTITY_TYPE, OWN_EVENT_TYPES
 
-_REPORT_TYPES: Final = "('mail.bounced', 'mail.complained', 'mail.failed', 'mail.partly_sent', 'event.failed')"
+_REPORT_TYPES: Final = f"({', '.join(map(repr, OWN_EVENT_TYPES))})"
 
 
 def build_belongs_to_account_sql(table: str, account: str | None, row: str = "t") -> str:
@@ -27,7 +27,7 @@ def build_belongs_to_account_sql(table: str, account: str | None, row: str = "t"
     )
     is_own_email = f"{row}.message_id IN ({emails.format('id')})"
     conditions = {
-        **dict.fromkeys((MAIL.table, MAIL.archive), f"{row}.account = {name}"),
+        **dict.fromkeys((MAIL.table, MAIL.archive, "email_subscriptions"), f"{row}.account = {name}"),
         **dict.fromkeys((MAIL.attempts, "email_search"), is_own_email),
         "email_feedback": f"""{is_own_email}
             OR {row}.message_id IS NULL AND {row}.provider_message_id IN ({emails.format("provider_message_id")})""",

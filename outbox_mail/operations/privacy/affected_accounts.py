@@ -25,6 +25,7 @@ _BY_ID_SQL: Final = f"""
 # Erasure selects the rows of these tables by the address, because they belong to no email or event.
 _ACCOUNT_SQL: Final = {
     "email_suppressions": build_owner_sql("t.address"),
+    "email_subscriptions": "nullif(t.account, '')",
     "outbox_event_entities": build_owner_sql("t.entity_id"),
     **dict.fromkeys((MAIL.holds, EVENTS.holds), build_hold_account_sql("t")),
 }

@@ -53,7 +53,7 @@ def find_account_data(connection: Connection[Any], account: str) -> AccountData:
 def erase_account(
     connection: Connection[Any], account: str, data: AccountData, *, by: str, reason: str | None, erasure_log_path: str
 ) -> AccountErasure:
-    """Cancel what the account has waiting, and delete its messages, entities, remote ids, suppressions and holds."""
+    """Cancel what the account has waiting, and delete its messages and every other row that belongs to it."""
     by, reason = validate_actor(by), validate_reason(reason) or "the account was erased"
 
     def erase(outbox: Outbox, ids: Sequence[UUID]) -> Sequence[UUID]:
@@ -104,5 +104,5 @@ def _delete_events(connection: Connection[Any], ids: list[UUID]) -> list[UUID]:
 
 def _delete_other_rows(connection: Connection[Any], account: str) -> None:
     with begin_unlimited_transaction(connection):
-        for table in (MAIL.holds, EVENTS.holds, "email_suppressions", "outbox_event_entities"):
+        for table in (MAIL.holds, EVENTS.holds, "email_suppressions", "email_subscriptions", "outbox_event_entities"):
             connection.execute(f"DELETE FROM {table} t WHERE {build_belongs_to_account_sql(table, account)}")

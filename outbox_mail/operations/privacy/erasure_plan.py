@@ -31,7 +31,7 @@ from outbox_mail.operations.privacy.erase_events import (
 )
 from outbox_mail.operations.privacy.erasure_log import ERASE, FORGET, REDACT, append_erasure_entry
 from outbox_mail.operations.privacy.erasure_reports import ErasurePreview, ErasureReceipt
-from outbox_mail.operations.privacy.feedback_data import export_suppression
+from outbox_mail.operations.privacy.feedback_data import export_subscriptions, export_suppression, format_category
 from outbox_mail.operations.privacy.final_check import find_occurrences
 from outbox_mail.operations.privacy.leftover_files import count_leftover_files, find_leftover_files, find_queued_files
 from outbox_mail.operations.privacy.mentions import (
@@ -97,7 +97,8 @@ class ErasurePlan:
     def fingerprint(self) -> str:
         """A value that changes if the plan covers other records."""
         records = (self.preview.ids, self.event_ids, self.emails_to_redact, self.events_to_redact)
-        summary = repr((records, self.scheduled, self.preview.suppression, self.preview.events_unrouted))
+        opt_outs = (self.preview.suppression, self.preview.unsubscribed)
+        summary = repr((records, self.scheduled, opt_outs, self.preview.events_unrouted))
         return hashlib.sha256(summary.encode()).hexdigest()
 
 
@@ -191,6 +192,7 @@ def plan_erasure(
             messages_redacted=len(emails_to_redact),
             events_redacted=len(events_to_redact),
             suppression=_fetch_suppression_reason(connection, address, account),
+            unsubscribed=_fetch_unsubscribed_categories(connection, address, account),
             linked=linked,
             messages_shared=messages_shared,
             events_unrouted=events_unrouted,
@@ -260,6 +262,7 @@ def _build_refusal(
         remaining=plan.preview.mentions,
         refused=True,
         suppression=_fetch_suppression_reason(connection, plan.address, plan.account),
+        unsubscribed=_fetch_unsubscribed_categories(connection, plan.address, plan.account),
         undecided=plan.preview.undecided,
     )
 
@@ -268,6 +271,7 @@ def _erase_records(
     connection: Connection[Any], plan: ErasurePlan, number: str, by: str, reason: str, erasure_log_path: str
 ) -> ErasureReceipt:
     suppression = _fetch_suppression_reason(connection, plan.address, plan.account)
+    unsubscribed = _fetch_unsubscribed_categories(connection, plan.address, plan.account)
     criteria = MessageFilter(recipient=plan.address, account=plan.account)
     # The plan's events include the failure events.
     erased = erasure.erase_messages(
@@ -309,6 +313,7 @@ def _erase_records(
         messages_redacted=messages_redacted,
         events_redacted=events_redacted,
         suppression=suppression,
+        unsubscribed=unsubscribed,
         linked=plan.preview.linked,
         kept=plan.preview.kept,
         events_unrouted=events_unrouted,
@@ -357,12 +362,17 @@ def _fetch_suppression_reason(connection: Connection[Any], address: str, account
     return entry["reason"] if entry else None
 
 
+def _fetch_unsubscribed_categories(connection: Connection[Any], address: str, account: str | None) -> list[str]:
+    subscriptions = export_subscriptions(connection, address, account)
+    return [format_category(each) for each in subscriptions if each["unsubscribed_at"]]
+
+
 def _select_ids(mentions: Sequence[Mention], tables: Collection[str]) -> set[UUID]:
     return {mention.id for mention in mentions if mention.id and mention.table in tables}
 
 
 def erase_other_mentions(connection: Connection[Any], address: str, account: str | None = None) -> None:
-    """Remove ``address`` from holds, feedback, suppressions, entity counters, sync states and events' idempotency keys.
+    """Remove ``address`` from holds, feedback, suppressions, subscriptions, entity counters, sync states and keys.
 
     If the connection belongs to the owner of the tables, the address is also removed from the reasons in the audit log
     and in the history of templates. With ``account``, only that account's rows change.

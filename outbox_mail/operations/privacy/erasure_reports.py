@@ -72,6 +72,8 @@ class ErasureReceipt:
     """The number of scheduled emails that were cancelled, even if the erasure was then refused."""
     messages_postponed: int = 0
     """See ``ErasurePreview.messages_postponed``."""
+    unsubscribed: Sequence[str] = ()
+    """The categories that the person had left. These choices were removed, unless the erasure was refused."""
 
     @property
     def is_complete(self) -> bool:
@@ -120,6 +122,8 @@ class ErasurePreview:
     """The number of the person's records that are scheduled emails to other addresses. They stay until finished."""
     accounts: Sequence[str] = ()
     """The accounts whose data would change, if the erasure is not limited to one."""
+    unsubscribed: Sequence[str] = ()
+    """The categories that the person has left, such as ``offers`` or ``acme/offers``. Erasure removes these choices."""
 
     @property
     def refused(self) -> bool:
@@ -138,6 +142,8 @@ def describe_preview(preview: ErasurePreview) -> Iterator[str]:
     yield from _describe_postponed_emails(preview)
     if preview.suppression:
         yield f"Erasure removes the {_name_suppression(preview.suppression)}, so the address can receive email again"
+    for category in preview.unsubscribed:
+        yield f"Erasure removes the choice to unsubscribe from {category}, so the address can receive it again"
     if preview.messages_shared:
         emails = format_quantity(preview.messages_shared, "email")
         yield f"Erasure deletes {emails} with several recipients, including the other recipients' delivery feedback"
@@ -164,7 +170,7 @@ def describe_queued_files(count: int) -> str:
 
 
 def describe_receipt(receipt: ErasureReceipt) -> Iterator[str]:
-    """Yield a sentence for the suppression and for everything that the erasure left."""
+    """Yield a sentence for the suppression, each choice to unsubscribe, and everything that the erasure left."""
     if receipt.undecided:
         yield describe_undecided(len(receipt.undecided))
         return
@@ -175,9 +181,13 @@ def describe_receipt(receipt: ErasureReceipt) -> Iterator[str]:
         yield _describe_refusal(len(receipt.left), receipt.events_left)
         if receipt.suppression:
             yield f"The {_name_suppression(receipt.suppression)} still applies. Erasure will remove it"
+        for category in receipt.unsubscribed:
+            yield f"The choice to unsubscribe from {category} still applies. Erasure will remove it"
         return
     if receipt.suppression:
         yield f"The {_name_suppression(receipt.suppression)} was removed, so the address can receive email again"
+    for category in receipt.unsubscribed:
+        yield f"The choice to unsubscribe from {category} was removed, so the address can receive it again"
     if receipt.files_queued:
         yield describe_queued_files(receipt.files_queued)
     if receipt.events_unrouted:

@@ -1,4 +1,4 @@
-"""Export and erase delivery feedback and suppressions."""
+"""Export and erase delivery feedback, suppressions and subscriptions."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -37,6 +37,22 @@ def export_suppression(connection: Connection[Any], address: str, account: str |
                 ORDER BY address <> %(address)s, created_at LIMIT 1""",
             {"address": normalize_recipient(address)},
         ).fetchone()
+
+
+def export_subscriptions(connection: Connection[Any], address: str, account: str | None = None) -> list[dict[str, Any]]:
+    """Return the address's subscriptions, or those of one account. The tokens are credentials, and are left out."""
+    with open_dict_cursor(connection) as cursor:
+        return cursor.execute(
+            f"""SELECT nullif(account, '') AS account, category, unsubscribed_at, created_at FROM email_subscriptions t
+                WHERE address = %s AND {build_belongs_to_account_sql("email_subscriptions", account)}
+                ORDER BY t.account, category""",
+            [normalize_recipient(address)],
+        ).fetchall()
+
+
+def format_category(subscription: Mapping[str, Any]) -> str:
+    """Return an exported subscription's category, such as ``offers``, or ``acme/offers`` if it is an account's."""
+    return "/".join(filter(None, (subscription["account"], subscription["category"])))
 
 
 def erase_email_feedback(connection: Connection[Any], emails: Mapping[UUID, EmailReference]) -> None:

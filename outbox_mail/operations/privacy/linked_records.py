@@ -13,6 +13,7 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.terms import list_address_variants
 from outbox_mail.operations.privacy.account_rows import build_belongs_to_account_sql
 from outbox_mail.outbox.own_names import find_owner, to_visible_name
+from outbox_mail.outbox.records import RECIPIENT_EVENT_TYPES
 
 Entity = tuple[str, str]
 
@@ -28,12 +29,12 @@ _POSITION: Final = "row_number() OVER (PARTITION BY entity_type, entity_id ORDER
 _EMAILS_SQL: Final = f"""
     SELECT id, entity_type, entity_id, template, "to", copied
     FROM (SELECT *, {_POSITION} AS number FROM {_ALL_EMAILS_SQL} t WHERE {{condition}}) m WHERE number <= %(limit)s"""
-# The outbox's own events about bounces hold nothing personal but the address, which erasure replaces anyway.
+# The outbox's own events about a recipient hold nothing personal but the address, which erasure replaces anyway.
 _EVENTS_SQL: Final = rf"""
     SELECT id, entity_type, entity_id, type, related_entities,
         ARRAY(SELECT (regexp_matches(left(data::text, 65536), '[\w.+-]+@[\w.-]+\w', 'g'))[1])
     FROM (SELECT *, {_POSITION} AS number FROM outbox_events t
-        WHERE {{condition}} AND data IS NOT NULL AND type NOT IN ('mail.bounced', 'mail.complained')) e
+        WHERE {{condition}} AND data IS NOT NULL AND type NOT IN ({", ".join(map(repr, RECIPIENT_EVENT_TYPES))})) e
     WHERE number <= %(limit)s"""
 # A template that goes to the same address for several customers or orders is a notice to staff.
 _STAFF_TEMPLATES_SQL: Final = f"""

@@ -24,8 +24,9 @@ _EMAIL: Final = (
 FEEDBACK_COLUMNS: Final[Mapping[str, tuple[str, ...]]] = {
     "email_feedback": ("recipient", "provider_message_id", "code", "detail"),
     "email_suppressions": ("address",),
+    "email_subscriptions": ("address",),
 }
-"""The searched columns of the optional tables. The first column of each table identifies the data subject."""
+"""The searched columns of the tables that have rows about recipients. The first column identifies the data subject."""
 
 SEARCHED_COLUMNS: Final[Mapping[str, tuple[str, ...]]] = {
     MAIL.table: _EMAIL,

@@ -27,7 +27,12 @@ from outbox_mail.operations.privacy.erasure_reports import (
     describe_remaining_rows,
     describe_undecided,
 )
-from outbox_mail.operations.privacy.feedback_data import export_feedback, export_suppression
+from outbox_mail.operations.privacy.feedback_data import (
+    export_feedback,
+    export_subscriptions,
+    export_suppression,
+    format_category,
+)
 from outbox_mail.operations.privacy.linked_records import format_entity
 from outbox_mail.operations.privacy.mentions import find_mentions
 from outbox_mail.operations.privacy.ownership import NONE, MismatchHandler, Ownership, find_ownership
@@ -102,6 +107,7 @@ def export_personal_data(
         "undecided": [candidate.name for candidate in ownership.undecided],
         "feedback": export_feedback(connection, address, account),
         "suppression": export_suppression(connection, address, account),
+        "subscriptions": export_subscriptions(connection, address, account),
         "mentions": [mention._asdict() for mention in mentions],
     }
     return data | to_visible_record({name: data[name] for name in ("messages", "events")})
@@ -202,12 +208,20 @@ def format_personal_data_export(data: Mapping[str, Any]) -> Iterator[str]:
     suppression = data.get("suppression")
     if suppression:
         yield f"Suppressed since {format_time_with_zone(suppression['created_at'])}: {suppression['reason']}"
+    yield from map(_format_subscription, data.get("subscriptions", ()))
     yield from _format_other_mentions(data)
     undecided = data.get("undecided")
     if undecided:
         yield ""
         yield f"{describe_undecided(len(undecided))}. Choose with --owns (--dry-run describes them):"
         yield from undecided
+
+
+def _format_subscription(subscription: Mapping[str, Any]) -> str:
+    category = format_category(subscription)
+    if subscription["unsubscribed_at"]:
+        return f"Unsubscribed from {category} since {format_time_with_zone(subscription['unsubscribed_at'])}"
+    return f"Has an unsubscribe link for {category} since {format_time_with_zone(subscription['created_at'])}"
 
 
 def _format_email(message: Mapping[str, Any]) -> Iterator[str]:
@@ -223,6 +237,7 @@ def _format_email(message: Mapping[str, Any]) -> Iterator[str]:
     if "other_recipients" in message:
         fields["Others"] = f"{message['other_recipients']} more"
     fields["Template"] = message["template"]
+    fields["Category"] = message.get("category", "")
     fields["Subject"] = mail["subject"]
     fields["Attached"] = ", ".join(str(each.get("filename")) for each in message.get("attachments", ()))
     for name, value in fields.items():

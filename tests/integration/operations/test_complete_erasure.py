@@ -23,10 +23,11 @@ Connection = psycopg.Connection[Any]
 _MESSAGE_STATE = "status error_code staging provider failure_history"
 _HOLD_STATE = "scope kind error_class error_code repeats held_by"
 _FREE_OF_PERSONAL_DATA = {
-    "email_messages": f"{_MESSAGE_STATE} template locale account",
+    "email_messages": f"{_MESSAGE_STATE} template locale account category",
     "email_attempts": "error_class error_code provider",
     "email_feedback": "provider event_key kind",
     "email_suppressions": "reason source",
+    "email_subscriptions": "account category",
     "outbox_event_deliveries": f"{_MESSAGE_STATE} destination type entity_type tags idempotency_key account",
     "outbox_event_attempts": "error_class error_code provider",
     "outbox_events": "type entity_type replaced_types retried_types account",

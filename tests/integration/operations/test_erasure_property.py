@@ -93,6 +93,7 @@ def _insert_person(connection: Connection, address: str, stored: str) -> None:
     _insert_event(connection, address, {"name": "Someone"}, key=f"welcome:{address}")
     _insert_feedback(connection, stored)
     connection.execute("INSERT INTO email_suppressions VALUES (%s, 'complaint', 'ses')", [stored])
+    connection.execute("INSERT INTO email_subscriptions (address, category) VALUES (%s, 'newsletter')", [stored])
 
 
 def _dump_rows(connection: Connection) -> set[str]:

@@ -35,6 +35,9 @@ def _plant_feedback(connection: Connection, table: str, column: str) -> None:
     if table == "email_suppressions":
         connection.execute("INSERT INTO email_suppressions VALUES (%s, 'complaint', 'ses')", [ADA])
         return
+    if table == "email_subscriptions":
+        connection.execute("INSERT INTO email_subscriptions (address, category) VALUES (%s, 'newsletter')", [ADA])
+        return
     connection.execute(
         """INSERT INTO email_feedback (provider, event_key, recipient, kind)
             VALUES ('ses', %s, 'shop@example.com', 'hard_bounce')""",
