@@ -44,7 +44,7 @@ def test_hard_bounce_reaches_the_destination_and_has_a_way_back(
     path.write_text(read_block("toml", "Notify your application"))
     register_routes(connection, read_destinations(path, {"CRM_SECRET": "whsec_" + "QUJD" * 8}).configs)
     guide: dict[str, Any] = {}
-    exec(compile(read_block("python", "From your application"), "track-delivery.md", "exec"), guide)
+    exec(compile(read_block("python", "Suppress addresses"), "track-delivery.md", "exec"), guide)
     user = SimpleNamespace(email="Ayse@example.com")
     bounce = Feedback(event_key="1", kind=FeedbackKind.HARD_BOUNCE, recipient=user.email)
 

@@ -34,6 +34,11 @@ HARD = FeedbackKind.HARD_BOUNCE
 PROVIDER_ID = "56761188-0000-4000-8000-ff6fc54ce618"
 
 
+@pytest.fixture(autouse=True)
+def _subscribe(connection: Connection) -> None:
+    subscribe_to_feedback(connection)
+
+
 def _enqueue(connection: Connection, **options: Any) -> UUID:
     with connection.transaction():
         return enqueue(connection, template="ORDER", to=ADA, **options)
@@ -49,7 +54,6 @@ def _mark_sent(connection: Connection, id_: UUID, provider_id: str | None) -> No
 
 def _receive(connection: Connection, provider: str, notification: dict[str, Any]) -> RecordedFeedback:
     feedback = BUILT_IN_PARSERS[provider](notification)
-    subscribe_to_feedback(connection)
     return record_feedback(connection, provider, feedback)
 
 

@@ -82,9 +82,7 @@ def test_failures_are_counted_exactly(connection: Connection, cancelled: int, ex
 
 
 @pytest.mark.parametrize(("code", "is_failure"), [("suppressed", False), ("recipients_refused", True)])
-def test_newsletter_to_suppressed_addresses_raises_no_alarm(
-    connection: Connection, code: str, is_failure: bool
-) -> None:
+def test_suppressed_addresses_raise_no_alarm(connection: Connection, code: str, is_failure: bool) -> None:
     insert_failed(connection, code, 20)
 
     # The gauge of the alert OutboxMailManyFailures has these groups.
