@@ -36,6 +36,7 @@ _SECTIONS: Final = {
 _OTHER_MODULES: Final = {
     "accounts": "See [Manage accounts](../how-to/manage-accounts.md).",
     "alembic": "See [Use your own Alembic](../how-to/use-your-own-alembic.md).",
+    "asgi": "See [Let people unsubscribe](../how-to/let-people-unsubscribe.md).",
     "celery": "See [Use with Celery](../how-to/use-with-celery.md).",
     "destinations": "See [Write a plug-in](../how-to/add-a-provider.md).",
     "django": "See [Use with Django](../how-to/use-with-django.md).",
