@@ -219,7 +219,7 @@ class _ApiEndpoints:
 
     async def list_messages(self, request: Request) -> Response:
         caller = self._authenticate(request)
-        query = parse_list_query(request.query_params, ("template", "tag"))
+        query = parse_list_query(request.query_params, ("template", "tag", "recipient"))
         return _build_json_response(await self._run_in_thread(self._service.list_messages, caller, query))
 
     async def list_events(self, request: Request) -> Response:

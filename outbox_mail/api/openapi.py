@@ -94,8 +94,14 @@ _LATEST: Final = {
 _ALL_ACCOUNTS: Final = {
     "name": "all_accounts",
     "in": "query",
-    "description": "Whether `tag` selects among the emails of all accounts.",
+    "description": "Whether `tag` or `recipient` selects among the emails of all accounts.",
     "schema": {"type": "boolean", "default": False},
+}
+_RECIPIENT: Final = {
+    "name": "recipient",
+    "in": "query",
+    "description": "An address that the emails have in To, Cc or Bcc, in any letter case. Write `+` as `%2B`.",
+    "schema": {"type": "string"},
 }
 _ACCOUNT_AND_PAGE: Final = (
     {
@@ -181,11 +187,11 @@ def _build_list_operation(operation_id: str, summary: str, model: type[BaseModel
         }
         for name in filters
     ]
-    all_accounts = [_ALL_ACCOUNTS] if "tag" in filters else []
+    email_parameters = [_RECIPIENT, _ALL_ACCOUNTS] if "tag" in filters else []
     return {
         "operationId": operation_id,
         "summary": summary,
-        "parameters": [_ENTITY, *name_filters, _LATEST, *_ACCOUNT_AND_PAGE, *all_accounts],
+        "parameters": [_ENTITY, *name_filters, _LATEST, *_ACCOUNT_AND_PAGE, *email_parameters],
         "responses": {"200": success} | _build_error_responses(401, 403, 422, 429, 500, 503),
     }
 

@@ -229,11 +229,14 @@ class Event(_StrictModel):
 
 
 class Cancellation(_StrictModel):
-    """The emails to cancel. Give `id`, `idempotency_key`, `entity` or `tag`. An email must match all you give."""
+    """The emails to cancel, by `id`, `idempotency_key`, `entity`, `recipient` or `tag`. They match all you give."""
 
     id: str | None = Field(None, description="The id of the email.")
     idempotency_key: Key | None = Field(None, description="The key that the email was enqueued with.")
     entity: Entity | None = Field(None, description='The entity of the emails, as type and id: `["order", 42]`.')
+    recipient: str | None = Field(
+        None, description="An address. It selects the emails that have no other To recipient."
+    )
     tag: Annotated[str | None, BeforeValidator(_validate_tag)] = Field(
         None, description="One of the tags that the emails were enqueued with."
     )
@@ -242,7 +245,9 @@ class Cancellation(_StrictModel):
         description="The account of the emails. No other email is selected, even by `id`. Without it, `id` selects any "
         "email, and the other fields select only emails that have no account.",
     )
-    all_accounts: bool | None = Field(False, description="Whether `tag` selects among the emails of all accounts.")
+    all_accounts: bool | None = Field(
+        False, description="Whether `tag` or `recipient` selects among the emails of all accounts."
+    )
     template: str | None = Field(
         None, description="The template's name. Without it, `entity` selects all of the entity's emails."
     )

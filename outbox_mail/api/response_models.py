@@ -1,6 +1,7 @@
 """Response models for message and event status. They expose no personal data that the caller did not supply."""
 
 from collections.abc import Iterable, Mapping
+from dataclasses import asdict
 from datetime import datetime
 from typing import Annotated, Any, Final, Literal
 from uuid import UUID
@@ -10,6 +11,7 @@ from pydantic import AfterValidator, BaseModel, Field
 from outbox_mail.constants import ORDERING_HOLD_ID
 from outbox_mail.mail.addresses.parse import parse_mailbox
 from outbox_mail.mail.feedback.model import normalize_recipient
+from outbox_mail.mail.statuses import EmailStatus
 from outbox_mail.outbox.accounts import get_hold_account
 from outbox_mail.outbox.message_state import MessageState
 from outbox_mail.text import redact_text
@@ -20,6 +22,20 @@ STATE_DESCRIPTION: Final = (
     f"The status in more detail, as the console shows it: {', '.join(f'`{state}`' for state in MessageState)}. "
     "Later releases may add values."
 )
+SUBJECT_DESCRIPTION: Final = (
+    "Omitted if it is sensitive, the email was cancelled, or a worker has not yet rendered the template and tried to "
+    "send it."
+)
+
+
+class RecipientSummary(BaseModel):
+    """The state of an email for one of its recipients."""
+
+    address: str
+    kind: Literal["to", "cc", "bcc"]
+    state: str = Field(description="One of the states of an email, or `delivered`. A refused recipient is `failed`.")
+    error_code: str | None = None
+    error_message: RedactedText | None = None
 
 
 class Outcome(BaseModel):
@@ -70,6 +86,9 @@ class Status(BaseModel):
     )
     state: str = Field(description=STATE_DESCRIPTION)
     template: str
+    category: str | None = None
+    subject: str | None = Field(None, description=SUBJECT_DESCRIPTION)
+    recipients: list[RecipientSummary] | None = Field(None, description="Omitted if the email has been archived.")
     account: str | None = None
     created_at: datetime
     send_at: datetime | None = None
@@ -138,6 +157,11 @@ def build_event_status_response(event: Mapping[str, Any]) -> EventStatus:
     # A replayed event can have an archived delivery and a current one, which comes last.
     latest = {delivery["destination"]: delivery for delivery in event["deliveries"]}
     return EventStatus.model_validate({**event, "sequence": event["seq"], "deliveries": list(latest.values())})
+
+
+def build_recipient_summaries(status: EmailStatus) -> list[RecipientSummary]:
+    """Convert the states of an email's recipients."""
+    return [RecipientSummary(**asdict(each), error_message=each.error) for each in status.recipients]
 
 
 def build_status_response(row: Mapping[str, Any]) -> Status:

@@ -16,6 +16,7 @@ from outbox_mail.api.request_conversion import (
     build_message_request,
     iter_request_items,
 )
+from outbox_mail.api.response_models import build_recipient_summaries
 from outbox_mail.api.status_lists import (
     MAX_ITEMS_PER_ENTITY,
     EventList,
@@ -25,6 +26,7 @@ from outbox_mail.api.status_lists import (
     build_message_summary,
     keep_newest,
 )
+from outbox_mail.constants import PARTLY_SENT_CODE
 from outbox_mail.errors import (
     AttachmentError,
     DatabaseUnavailableError,
@@ -60,6 +62,7 @@ from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.db.read_only import READ_ONLY, is_database_read_only, is_read_only_error
 from outbox_mail.outbox.db.timeouts import set_transaction_parameters
 from outbox_mail.outbox.message_state import MessageState
+from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.write.statements import run_statements
 
 RETRY_AFTER_SECONDS: Final = 5
@@ -168,6 +171,7 @@ class ApiService:
             requested = build_email_status_query(
                 entities=query.entities,
                 template=query.filters.get("template"),
+                recipient=query.filters.get("recipient"),
                 tag=query.filters.get("tag"),
                 account=query.account,
                 latest=query.latest,
@@ -280,13 +284,15 @@ def build_service_unavailable_error(reason: str) -> ApiProblem:
 def _fetch_status_fields(
     connection: psycopg.Connection[Any], row: Mapping[str, Any], state: MessageState
 ) -> dict[str, Any]:
-    """Return the fields of an email that only its status provides. Most emails have none, and need no query."""
-    attributes: dict[str, str] = {}
-    if row["account"] and state is MessageState.HELD:
-        attributes.update(error_code="error_code", error_message="error")
-    if state is MessageState.PARTLY_SENT and row["sent_at"] is None:
-        attributes.update(sent_at="sent_at")
-    if not attributes:
-        return {}
-    statuses = fetch_email_statuses(connection, build_email_status_query(ids=[row["id"]]))
-    return {field: getattr(status, name) for status in statuses for field, name in attributes.items()}
+    """Return the fields of an email that only its status provides. An archived email has no status."""
+    fields: dict[str, Any] = {}
+    if state is MessageState.SENT and row["error_code"] == PARTLY_SENT_CODE:
+        # The error is about a copy, which the outcomes show.
+        fields.update(error_code=None, error_message=None)
+    for status in fetch_email_statuses(connection, build_email_status_query(ids=[row["id"]])):
+        fields.update(subject=status.subject, recipients=build_recipient_summaries(status))
+        if row["account"] and state is MessageState.HELD:
+            fields.update(error_code=status.error_code, error_message=status.error)
+        if row["sent_at"] is None and state.status is Status.SENT:
+            fields.update(sent_at=status.sent_at)
+    return fields

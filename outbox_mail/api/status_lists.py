@@ -13,7 +13,13 @@ from starlette.datastructures import QueryParams
 
 from outbox_mail.api.problem_details import ApiProblem
 from outbox_mail.api.request_conversion import select_accounts
-from outbox_mail.api.response_models import STATE_DESCRIPTION, RedactedText
+from outbox_mail.api.response_models import (
+    STATE_DESCRIPTION,
+    SUBJECT_DESCRIPTION,
+    RecipientSummary,
+    RedactedText,
+    build_recipient_summaries,
+)
 from outbox_mail.errors import InvalidRequestError, UsageError
 from outbox_mail.events.statuses import EventStatus
 from outbox_mail.mail.statuses import EmailStatus
@@ -41,7 +47,7 @@ class ListQuery:
     entities: list[tuple[str, str]] | None
     latest: bool
     filters: Mapping[str, str]
-    """The template and tag of the emails, or the destination of the events."""
+    """The template, tag and recipient of the emails, or the destination of the events."""
     account: Account | AllAccounts | None
     limit: int | None
     """The size of a page, or None for a list of entities."""
@@ -59,6 +65,9 @@ class MessageSummary(BaseModel):
     id: UUID
     entity: list[str] | None = Field(None, description="The entity's type and id, if any. The id is always a string.")
     template: str
+    category: str | None = None
+    subject: str | None = Field(None, description=SUBJECT_DESCRIPTION)
+    recipients: list[RecipientSummary]
     account: str | None = None
     idempotency_key: str | None = Field(None, description="Omitted if there is none, or a cancellation has freed it.")
     state: str = Field(description=STATE_DESCRIPTION)
@@ -71,7 +80,7 @@ class MessageSummary(BaseModel):
 
 
 class MessageList(BaseModel):
-    """The emails that this token enqueued for the given entities, account or tag."""
+    """The emails that this token enqueued for the given entities, account, recipient or tag."""
 
     messages: list[MessageSummary] = Field(
         description="The emails, oldest first for each entity, or newest first on a page."
@@ -132,7 +141,7 @@ def parse_list_query(parameters: QueryParams, filter_names: Sequence[str]) -> Li
     latest = _parse_boolean(parameters, "latest")
     if parameters.get("tag", "").startswith(CALLER_TAG_PREFIX):
         raise _build_problem("tag", f"tags that begin with {CALLER_TAG_PREFIX} are reserved for identifying the caller")
-    is_page = "entity" not in parameters and ("account" in parameters or "tag" in parameters)
+    is_page = "entity" not in parameters and any(name in parameters for name in ("account", "recipient", "tag"))
     return ListQuery(
         entities=None if is_page else _parse_entities(parameters.getlist("entity")),
         latest=latest,
@@ -207,6 +216,7 @@ def build_message_summary(caller: ApiCaller, status: EmailStatus) -> MessageSumm
     """Convert the status of an email that ``caller`` enqueued, and remove the token's prefix from its key."""
     fields = asdict(status)
     fields["error_message"] = status.error
+    fields["recipients"] = build_recipient_summaries(status)
     if status.idempotency_key is not None:
         fields["idempotency_key"] = status.idempotency_key.removeprefix(f"{caller.tag}:")
     return MessageSummary.model_validate(fields)

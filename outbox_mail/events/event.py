@@ -120,6 +120,10 @@ class OutgoingEvent:
         """The template parameters to keep after delivery. This is always None, because events use no templates."""
 
     @property
+    def visible_subject(self) -> None:
+        """Always None, because an event has no subject."""
+
+    @property
     def outcome_details(self) -> None:
         """The values to store with the outcome, which are always None because the history describes each call."""
 

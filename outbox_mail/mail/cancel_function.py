@@ -15,7 +15,7 @@ V2_FUNCTION_NAME: Final = "outbox_cancel_emails_v2"
 V2_FUNCTION_SIGNATURE: Final = f"{V2_FUNCTION_NAME}(uuid, text, text, text, text, text, boolean)"
 V3_FUNCTION_NAME: Final = "outbox_cancel_emails_v3"
 V3_FUNCTION_SIGNATURE: Final = (
-    f"{V3_FUNCTION_NAME}(uuid, text, text, text, text, text[], boolean, text, boolean, boolean)"
+    f"{V3_FUNCTION_NAME}(uuid, text, text, text, text, text[], boolean, text, boolean, boolean, text[])"
 )
 CANCEL_FUNCTIONS: Final = (FUNCTION_NAME, V2_FUNCTION_NAME, V3_FUNCTION_NAME)
 

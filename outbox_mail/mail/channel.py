@@ -11,7 +11,7 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import class_row
 
-from outbox_mail.constants import PLACEHOLDER_SENDER, PRERENDERED_NAMES, Priority
+from outbox_mail.constants import MAX_SUBJECT_CHARS, PLACEHOLDER_SENDER, PRERENDERED_NAMES, Priority
 from outbox_mail.errors import ComposeError, DatabaseUnavailableError, DeliveryError, ErrorClass, TemplateError
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.attachments.deserialize import parse_attachment_refs
@@ -52,12 +52,14 @@ from outbox_mail.mail.templates.html.missing_images import find_missing_images
 from outbox_mail.mail.templates.manifest import Manifest
 from outbox_mail.mail.templates.placeholders import build_placeholder, build_placeholders
 from outbox_mail.mail.templates.sent_templates import SentTemplate, load_sent_template
+from outbox_mail.mail.visible_subject import reveals_secret
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.account_providers import AccountProvider
 from outbox_mail.outbox.deliver.channel import MessageRoute
 from outbox_mail.outbox.limits.byte_budget import SMALL_MESSAGE_BYTES, BudgetRequest, ByteBudget
 from outbox_mail.outbox.records import Outbox, format_uuid_array
 from outbox_mail.outbox.status import Status
+from outbox_mail.outbox.write.text_encoding import replace_unstorable_characters
 
 _log = logging.getLogger(__name__)
 
@@ -155,6 +157,7 @@ class MailChannel:
         if message.template in PRERENDERED_NAMES:
             content = self._load_prerendered_content(message, parameters)
             message = add_unsubscribe_headers(message, link, content)
+            values = parameters
             attachments: Sequence[LoadedAttachment] = ()
             manifest = self.templates.get_manifest(message.template)
             placeholders: Mapping[str, Any] = build_placeholders(manifest, 1, parameters)
@@ -170,6 +173,10 @@ class MailChannel:
             attachments = self._load_attachments(message, body_bytes)
             self._warn_about_missing_images(message, content, attachments)
             placeholders = content.placeholders
+        secret = {name: build_placeholder(parameters[name]) for name in encrypted} | dict(placeholders)
+        subject: str | None = replace_unstorable_characters(content.subject[:MAX_SUBJECT_CHARS])
+        if secret and reveals_secret(content.subject, message, self._select_templates(message), values, secret):
+            subject = None
         own = message.own_provider
         mail = compose(
             message,
@@ -180,6 +187,7 @@ class MailChannel:
             dkim=self.dkim,
             staging=self.staging,
             is_optional=is_optional(message, content),
+            visible_subject=subject,
         )
         self._check_sender(mail.envelope_sender)
         if content.envelope_sender is not None:
@@ -189,8 +197,7 @@ class MailChannel:
         mail = self._add_tags_and_tracking(mail, message, parameters, tracking=manifest.tracking)
         if own:
             mail = _adapt_to_account(mail, message, content, own)
-        if encrypted or placeholders:
-            secret = {name: build_placeholder(parameters[name]) for name in encrypted} | dict(placeholders)
+        if secret:
             mail = replace(
                 mail,
                 redacted_parameters=strip_secrets(parameters, secret),
@@ -269,6 +276,12 @@ class MailChannel:
         # A parameter may have become sensitive since the original was sent.
         placeholders = build_placeholders(self.get_manifest(message), schema_version, values)
         return replace(content, template_snapshot=sent.snapshot, placeholders={**placeholders, **content.placeholders})
+
+    def _select_templates(self, message: Message) -> Templates:
+        """Return the templates from which ``_render()`` renders the email."""
+        if message.template_version is None or message.template in PRERENDERED_NAMES:
+            return self.templates
+        return self._get_sent_template(message.template_version).templates
 
     def _select_settings_source(self, message: Message) -> Templates:
         """Return the current templates, unless the email has a snapshot and its template is gone or broken."""

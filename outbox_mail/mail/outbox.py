@@ -61,6 +61,7 @@ MAIL: Final = Outbox(
     ),
     allows_overtaking=True,
     template_snapshot_column="template_version",
+    has_subject=True,
     content="parameters",
     redaction_assignment=_REDACT_TYPES,
     read_complete_cancellation_sql=partial(read_statement, "complete_cancellation"),

@@ -4,10 +4,16 @@ from typing import Final
 
 from outbox_mail.outbox.records import RecipientIndex
 
+
+def build_address_sql(mailbox: str) -> str:
+    """Return an expression for the address in a mailbox, with its ASCII letters in lowercase."""
+    # The "C" collation keeps the index valid when the operating system's locales change.
+    return f"""lower(btrim(split_part({mailbox}, '<', '-1'::integer), '> ') COLLATE "C")"""
+
+
 # These expressions are written as PostgreSQL prints them, because Alembic compares their text with the database's.
 _FIRST_RECIPIENT: Final = 'coalesce({row}"to"[1], {row}cc[1], {row}bcc[1])'
-# The "C" collation keeps the index valid when the operating system's locales change.
-_ADDRESS: Final = f"""lower(btrim(split_part({_FIRST_RECIPIENT}, '<', '-1'::integer), '> ') COLLATE "C")"""
+_ADDRESS: Final = build_address_sql(_FIRST_RECIPIENT)
 
 RECIPIENT_INDEX: Final = RecipientIndex(
     name="email_messages_recipient",

@@ -5,6 +5,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from outbox_mail.constants import APPLICATION_CANCEL_CODE, PRERENDERED_NAMES
+from outbox_mail.mail.copied_recipients import has_missed_only_copies, list_copied_addresses, remove_copies_from_error
 from outbox_mail.mail.feedback.conditions import IS_AUTOMATIC_REPLY_SQL
 from outbox_mail.mail.feedback.recipient_states import (
     FEEDBACK_ORDER_SQL,
@@ -13,10 +14,12 @@ from outbox_mail.mail.feedback.recipient_states import (
 )
 from outbox_mail.mail.feedback.references import build_email_feedback_sql
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.outbox.message_state import derive_state
+from outbox_mail.mail.recipient_lookup import HAS_RECIPIENT_SQL, build_candidates_sql, read_recipient_page_ids
+from outbox_mail.mail.recipient_statuses import RecipientStatus, describe_problem, list_recipient_statuses
+from outbox_mail.outbox.message_state import MessageState, derive_state
 from outbox_mail.outbox.records import HAS_ACCEPTED_RECIPIENT
 from outbox_mail.outbox.status import Status
-from outbox_mail.outbox.status_pages import build_account_page_sql, build_page_sql
+from outbox_mail.outbox.status_pages import Page, build_account_page_sql, build_page_sql, read_page_ids
 from outbox_mail.outbox.status_queries import (
     ENTITIES_SQL,
     Outcome,
@@ -33,7 +36,8 @@ from outbox_mail.outbox.write.text_encoding import encode_array
 _AGE: Final = f"""least(m.created_at, CASE WHEN m.error_code = '{APPLICATION_CANCEL_CODE}' THEN m.failed_at END)"""
 
 _COLUMNS: Final = (
-    f"m.id, m.entity_type, m.entity_id, m.template, m.idempotency_key, m.tags, m.created_at, {_AGE} AS age"
+    f"m.id, m.entity_type, m.entity_id, m.template, m.idempotency_key, m.tags, m.created_at, {_AGE} AS age, "
+    'm.account, m."to", m.cc, m.bcc'
 )
 
 _FILTERS: Final = {
@@ -43,6 +47,7 @@ _FILTERS: Final = {
     "tag": "%(tag)s = ANY (m.tags)",
     "caller_tag": "%(caller_tag)s = ANY (m.tags)",
     "account": "coalesce(m.account, '') = %(account)s",
+    "recipients": HAS_RECIPIENT_SQL,
 }
 
 # An email without an entity is in a group of its own.
@@ -66,9 +71,9 @@ _PARTIAL_ACCEPTANCES: Final = f"""
         FROM {MAIL.table} m WHERE m.id = requested.id AND {HAS_ACCEPTED_RECIPIENT} OFFSET 0) m"""
 
 
-def _build_sources_sql() -> dict[str, str]:
+def _build_sources_sql(parameter_names: Collection[str]) -> dict[str, str]:
     """Return the ways to find emails by an index, best first, by the parameter that each needs."""
-    emails = f"SELECT {_COLUMNS}, m.account FROM {MAIL.table} m"
+    emails = f"SELECT {_COLUMNS} FROM {MAIL.table} m"
     return {
         "ids": f"""unnest((SELECT %(ids)s::uuid[])) AS requested (id) CROSS JOIN LATERAL (
             {emails} WHERE m.id = requested.id OFFSET 0) m""",
@@ -76,25 +81,33 @@ def _build_sources_sql() -> dict[str, str]:
             {emails} WHERE m.idempotency_key = requested.key OFFSET 0) m""",
         "entity_ids": f"""({ENTITIES_SQL}) requested CROSS JOIN LATERAL (
             {emails} WHERE m.entity_type = requested.entity_type AND m.entity_id = requested.entity_id OFFSET 0) m""",
+        "recipients": f"""(SELECT {_COLUMNS} FROM {build_candidates_sql(has_account="account" in parameter_names)} m
+            WHERE {HAS_RECIPIENT_SQL}) m""",
         # The last condition is that of the partial index.
         "tag": f"({emails} WHERE m.tags @> ARRAY[%(tag)s::text] AND m.tags <> '{{}}'::text[] OFFSET 0) m",
     }
 
 
-def _build_filters_sql(parameter_names: Collection[str], source: str) -> str:
+def _build_filters_sql(parameter_names: Collection[str], source: str | None = None) -> str:
     return " AND ".join(sql for name, sql in _FILTERS.items() if name in parameter_names and name != source) or "true"
 
 
-def build_email_page_sql(parameter_names: Collection[str]) -> str:
-    """Return a query for the ids on a page of a tag's emails, or else of an account's."""
-    if "tag" in parameter_names:
-        return build_page_sql(_build_sources_sql()["tag"], _build_filters_sql(parameter_names, "tag"))
-    return build_account_page_sql(MAIL.table, _build_filters_sql(parameter_names, "account"))
+def read_email_page_ids(
+    parameters: Mapping[str, str], page: Page
+) -> Generator[Statement | CopyStatement, Rows, list[UUID]]:
+    """Return the ids on a page of a recipient's emails, or else of a tag's, or else of an account's."""
+    if "recipients" in parameters:
+        return (yield from read_recipient_page_ids(_build_filters_sql(parameters), parameters, page))
+    if "tag" in parameters:
+        sql = build_page_sql(_build_sources_sql(parameters)["tag"], _build_filters_sql(parameters, "tag"))
+    else:
+        sql = build_account_page_sql(MAIL.table, _build_filters_sql(parameters, "account"))
+    return (yield from read_page_ids(MAIL.table, sql, parameters, page))
 
 
 def build_email_statuses_sql(parameter_names: Collection[str], *, latest: bool) -> str:
     """Return a query for the emails that match all the named parameters, oldest first."""
-    sources = _build_sources_sql()
+    sources = _build_sources_sql(parameter_names)
     source = next(name for name in sources if name in parameter_names)
     matches = f"FROM {sources[source]} WHERE {_build_filters_sql(parameter_names, source)}"
     ids = f"SELECT m.id {matches}"
@@ -105,7 +118,8 @@ def build_email_statuses_sql(parameter_names: Collection[str], *, latest: bool) 
         ids = f"SELECT m.id FROM (SELECT m.id, {place} AS place {matches}) m WHERE m.place <= %(limit)s::text::int"
     return f"""
         SELECT m.* FROM unnest(ARRAY({ids})) AS chosen (id) CROSS JOIN LATERAL (
-            SELECT m.id, m.entity_type, m.entity_id, m.template, m.idempotency_key, m."to", {_AGE} AS age,
+            SELECT m.id, m.entity_type, m.entity_id, m.template, m.idempotency_key, {_AGE} AS age,
+                m."to", m.cc, m.bcc, m.outcomes, m.subject, m.category,
                 m.created_at AT TIME ZONE 'UTC' AS created_at, m.send_at AT TIME ZONE 'UTC' AS send_at,
                 m.sent_at AT TIME ZONE 'UTC' AS sent_at, m.failed_at AT TIME ZONE 'UTC' AS failed_at,
                 {build_outcome_columns_sql(MAIL)},
@@ -124,13 +138,19 @@ def add_partial_acceptances(rows: Iterable[dict[str, Any]]) -> Generator[Stateme
         dismissed[acceptance["id"]]["sent_at"] = acceptance["sent_at"]
 
 
-def read_email_outcome(row: Mapping[str, Any]) -> Outcome:
-    """Return the state of an email and the error or bounce that explains it, from a row of the query."""
+def read_email_outcomes(row: Mapping[str, Any]) -> tuple[Outcome, tuple[RecipientStatus, ...]]:
+    """Return the state of an email with its error or bounce, and its recipients' states, from a row of the query."""
     notifications = [
         {**each, "occurred_at": parse_time(each["occurred_at"]), "received_at": parse_time(each["received_at"])}
         for each in row["feedback"] or ()
     ]
-    problem = find_worst_problem(build_recipient_states(UUID(row["id"]), notifications))
-    if problem is None:
-        return read_outcome(row)
-    return Outcome(problem.message_state, problem.code or problem.kind.value, problem.text or None)
+    feedback = build_recipient_states(UUID(row["id"]), notifications, list_copied_addresses(row))
+    outcome = read_outcome(row)
+    if outcome.error:
+        outcome = outcome._replace(error=remove_copies_from_error(row, outcome.error))
+    recipients = list_recipient_statuses(row, outcome, feedback)
+    if problem := find_worst_problem(feedback):
+        outcome = describe_problem(problem)
+    elif outcome.state is MessageState.PARTLY_SENT and has_missed_only_copies(row):
+        outcome = Outcome(MessageState.SENT)
+    return outcome, recipients

@@ -25,10 +25,12 @@ from sqlalchemy import (
     Uuid,
     event,
     func,
+    literal_column,
     text,
 )
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB, TSVECTOR
 
+from outbox_mail.mail.address_index import ADDRESS_INDEX_CONDITION, ADDRESS_INDEX_KEY, ADDRESS_INDEX_NAME
 from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS, read_statement
 from outbox_mail.mail.mailing_index import MAILING_INDEX
 from outbox_mail.mail.recipient_index import ORDERED_ID_SQL, RECIPIENT_INDEX
@@ -111,6 +113,11 @@ def _build_mail_columns() -> list[Column[Any]]:
             Text,
             comment="The kind of optional email from which the recipient can unsubscribe; NULL if there is none",
         ),
+        Column(
+            "subject",
+            Text,
+            comment="The subject that statuses show; NULL if it is sensitive, or has not been rendered",
+        ),
     ]
 
 
@@ -142,6 +149,15 @@ email_messages: Final = define_outbox_table(
         "template",
         "due_at",
         postgresql_where=text(RECIPIENT_INDEX.condition.format(row="")),
+    ),
+    # With a pending list, a lookup would conflict with every other SERIALIZABLE transaction that writes to the index.
+    Index(
+        ADDRESS_INDEX_NAME,
+        literal_column(ADDRESS_INDEX_KEY.format(row="")).label("addresses"),
+        postgresql_using="gin",
+        postgresql_ops={"addresses": "jsonb_path_ops"},
+        postgresql_with={"fastupdate": "off"},
+        postgresql_where=text(ADDRESS_INDEX_CONDITION.format(row="")),
     ),
     # Serves newest-first listings, and the indexer's scan for messages missing from ``email_search``.
     Index(f"{_TABLE}_created", "created_at", "id"),

@@ -10,6 +10,7 @@ from uuid import UUID
 from outbox_mail.constants import APPLICATION_CANCEL_CODE, DISMISSED_CODES, REPLACED_CODE
 from outbox_mail.errors import UsageError
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
+from outbox_mail.mail.copied_recipients import HAS_REACHED_ALL_TO_SQL
 from outbox_mail.mail.feedback.conditions import IS_PARTLY_SENT_SQL, build_latest_report_sql
 from outbox_mail.mail.feedback.model import FeedbackGroup
 from outbox_mail.mail.outbox import MAIL
@@ -283,6 +284,7 @@ class MessageFilter:
                 f"({IS_PARTLY_SENT_SQL} OR {is_dismissed} AND {HAS_ACCEPTED_RECIPIENT})",
                 {"dismissed": list(DISMISSED_CODES)},
             )
+            yield f"NOT {HAS_REACHED_ALL_TO_SQL}", {}
         if self.feedback:
             yield from self._build_feedback_conditions(FeedbackGroup(self.feedback))
         if self.tag is not None:

@@ -122,6 +122,8 @@ class Outbox:
     """Whether a message may pass a bulk or later scheduled one with its ordering key. See ``claim_conditions.py``."""
     template_snapshot_column: str | None = None
     """The column that stores the template snapshot of a SENT row, if any."""
+    has_subject: bool = False
+    """Whether the table has a ``subject`` column, which is written with the result of a call to a provider."""
     content: str | None = None
     """The name of the JSON column whose secrets are removed once the message is SENT, if any."""
     has_multiple_recipients: bool = False
@@ -257,6 +259,8 @@ class AttemptFailure:
     """The call to add to the message's history, if any."""
     unsent: bool = False
     """Whether it is certain that no provider was called during this claim."""
+    subject: str | None = None
+    """The subject to store, if any."""
 
     def to_sql_parameters(self) -> dict[str, Any]:
         """Return the SQL parameters, with the error message sanitized and truncated."""
@@ -269,6 +273,7 @@ class AttemptFailure:
             "bound_seconds": self.bound_seconds,
             "call": _wrap_jsonb(self.call.to_json()) if self.call else None,
             "unsent": int(self.unsent),
+            "subject": self.subject,
         }
 
 
@@ -292,6 +297,8 @@ class ProviderAcceptance(NamedTuple):
     """The call to add to the message's history, if any."""
     remote_id_context: Mapping[str, Any] | None = None
     """Further values for the statement that stores ``remote_id``."""
+    subject: str | None = None
+    """The subject to store, if any."""
 
     @property
     def is_partial(self) -> bool:
@@ -312,6 +319,7 @@ def build_acceptance_parameters(acceptances: Sequence[ProviderAcceptance]) -> di
         "error_codes": [each.note[0] if each.note else None for each in acceptances],
         "error_messages": [sanitize_error_text(each.note[1]) if each.note else None for each in acceptances],
         "template_snapshot_ids": format_uuid_array([each.template_snapshot_id for each in acceptances]),
+        "subjects": [each.subject for each in acceptances],
         "calls": _wrap_jsonb({str(each.id): each.call.to_json() for each in acceptances if each.call}),
     }
     redacted = [_wrap_jsonb_or_null(each.redacted_parameters) for each in acceptances]

@@ -53,18 +53,18 @@ def build_unknown_position_error() -> InvalidRequestError:
     )
 
 
-def build_account_page_sql(table: str, condition: str) -> str:
+def build_account_page_sql(table: str, condition: str, columns: str = "m.id") -> str:
     """Return a query for a page of the rows ``m`` that belong to the account and meet the condition."""
     # Unlike an equality, the range keeps the account in the ORDER BY. The planner therefore cannot follow an index of
     # all rows by age, in which a quiet account's rows are far apart.
-    return f"""SELECT m.id FROM {table} m
+    return f"""SELECT {columns} FROM {table} m
         WHERE m.account >= %(account)s AND (m.account, m.created_at, m.id) < (%(account)s, {_POSITION}) AND {condition}
         ORDER BY m.account DESC, m.created_at DESC, m.id DESC {_LIMIT}"""
 
 
-def build_page_sql(source: str, condition: str) -> str:
+def build_page_sql(source: str, condition: str, columns: str = "m.id") -> str:
     """Return a query for a page of the rows ``m`` of a subquery that meet the condition."""
-    return f"""SELECT m.id FROM {source} WHERE (m.created_at, m.id) < ({_POSITION}) AND {condition}
+    return f"""SELECT {columns} FROM {source} WHERE (m.created_at, m.id) < ({_POSITION}) AND {condition}
         ORDER BY m.created_at DESC, m.id DESC {_LIMIT}"""
 
 
@@ -72,6 +72,15 @@ def read_page_ids(
     table: str, sql: str, parameters: Mapping[str, str], page: Page
 ) -> Generator[Statement | CopyStatement, Rows, list[UUID]]:
     """Run one of the queries above, and return the ids, newest first."""
+    position = yield from read_page_position(table, parameters, page)
+    rows = yield from select_json_rows(sql, {**parameters, **position, "page_size": str(page.size)})
+    return [UUID(row["id"]) for row in rows]
+
+
+def read_page_position(
+    table: str, parameters: Mapping[str, str], page: Page
+) -> Generator[Statement | CopyStatement, Rows, dict[str, str]]:
+    """Return the parameters that tell the queries above where the page starts."""
     before_at = "infinity"
     if page.before is not None:
         of_account = "coalesce(m.account, '') = %(account)s" if "account" in parameters else "true"
@@ -83,6 +92,4 @@ def read_page_ids(
         if not found:
             raise build_unknown_position_error()
         before_at = f"{found[0]['created_at']}Z"
-    position = {"before_at": before_at, "before_id": str(page.before or UUID(int=0)), "page_size": str(page.size)}
-    rows = yield from select_json_rows(sql, {**parameters, **position})
-    return [UUID(row["id"]) for row in rows]
+    return {"before_at": before_at, "before_id": str(page.before or UUID(int=0))}

@@ -240,15 +240,19 @@ def _format_event_data(deliveries: Mapping[UUID, PartialDelivery]) -> Jsonb:
 def _build_mark_sent_sql(
     outbox: Outbox, *, wait_for_lock: bool, with_secrets: bool = False, with_ids: bool = False, emits: bool = False
 ) -> str:
-    set_snapshot = set_content = extra_array = extra_column = ""
+    set_snapshot = set_subject = set_content = extra_array = extra_column = ""
     if outbox.template_snapshot_column:
         set_snapshot = f", {outbox.template_snapshot_column} = a.snapshot_id"
+    if outbox.has_subject:
+        set_subject = ", subject = coalesce(a.subject, m.subject)"
+        extra_array = ", %(subjects)s::text[]"
+        extra_column = ", subject"
     if with_secrets:
         set_content = f", {outbox.content} = coalesce(a.redacted_parameters, m.{outbox.content})"
         if outbox.redaction_assignment:
             set_content += f", {outbox.redaction_assignment}"
-        extra_array = ", %(redacted_parameters)s::jsonb[]"
-        extra_column = ", redacted_parameters"
+        extra_array += ", %(redacted_parameters)s::jsonb[]"
+        extra_column += ", redacted_parameters"
     provider_message_id = "a.provider_message_id"
     call = "%(calls)s::jsonb -> m.id::text"
     if with_ids and outbox.replaced_remote_id_sql:
@@ -264,7 +268,8 @@ def _build_mark_sent_sql(
             provider_message_id = {provider_message_id},
             error_code = a.error_code, error_message = a.error_message,
             outcomes = CASE WHEN a.outcomes IS NULL THEN m.outcomes
-                ELSE coalesce(m.outcomes, '{{}}'::jsonb) || a.outcomes END{set_snapshot}{set_content}{history}
+                ELSE coalesce(m.outcomes, '{{}}'::jsonb) || a.outcomes END
+            {set_snapshot}{set_subject}{set_content}{history}
         FROM unnest(%(ids)s::uuid[], %(providers)s::text[], %(provider_message_ids)s::text[], %(outcomes)s::jsonb[],
             %(error_codes)s::text[], %(error_messages)s::text[], %(template_snapshot_ids)s::uuid[]{extra_array})
             AS a (id, provider, provider_message_id, outcomes, error_code, error_message, snapshot_id{extra_column})
@@ -352,7 +357,8 @@ def _build_record_attempt_sql(outbox: Outbox, update: str, *, emits: bool = Fals
 
 
 def _build_failure_columns_sql(outbox: Outbox) -> str:
-    return f"""error_code = %(error_code)s, error_message = %(error_message)s,
+    set_subject = " subject = coalesce(%(subject)s, m.subject)," if outbox.has_subject else ""
+    return f"""error_code = %(error_code)s, error_message = %(error_message)s,{set_subject}
             provider = coalesce(%(provider)s, m.provider),
             outcomes = CASE WHEN %(outcomes)s::jsonb IS NULL THEN m.outcomes
                 ELSE coalesce(m.outcomes, '{{}}'::jsonb) || %(outcomes)s::jsonb END

@@ -352,7 +352,10 @@ def _apply_test_clock(
         created_at = status.created_at
         if status.id in written:
             created_at = written[status.id].written_at
-        adjusted.append(replace(status, state=state, created_at=created_at))
+        recipients = tuple(
+            replace(each, state=state) if each.state is status.state else each for each in status.recipients
+        )
+        adjusted.append(replace(status, state=state, created_at=created_at, recipients=recipients))
     return adjusted
 
 

@@ -14,6 +14,7 @@ from outbox_mail.events.shared_entity_check import list_own_related_entities, re
 from outbox_mail.mail.cancel_function import CANCEL_REASON
 from outbox_mail.mail.cancellation import CancelResult, EmailSelector
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
+from outbox_mail.mail.feedback.model import normalize_recipient
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.message_state import append_original_error
 from outbox_mail.outbox.own_names import to_stored_name, to_visible_name
@@ -109,6 +110,7 @@ class SqliteOutbox:
                     "failed_at": row.get("failed_at") or datetime.now(UTC),
                     "error_code": APPLICATION_CANCEL_CODE,
                     "error_message": reason,
+                    "subject": None,
                 }
                 updates.append(_Update(uuid4(), id_, columns))
         self._add_to_transaction(connection, [update.id for update in updates])
@@ -163,6 +165,11 @@ def _select_emails(rows: Sequence[StoredRow], selector: EmailSelector) -> list[S
         accepted_values["account"] = [selector.account]
     if selector.template is not None:
         accepted_values["template"] = MAIL.list_covered_kinds(selector.template)
+    if selector.recipient_spellings is not None:
+        addresses = set(map(normalize_recipient, selector.recipient_spellings))
+        rows = [
+            row for row in rows if addresses.issuperset(map(normalize_recipient, row["to"] or row["cc"] + row["bcc"]))
+        ]
     return [
         row
         for row in rows

@@ -7,12 +7,14 @@ from uuid import UUID
 
 from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.events.statuses import EventStatus, EventStatusQuery
+from outbox_mail.mail.feedback.model import normalize_recipient
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.mail.recipient_statuses import list_recipient_statuses
 from outbox_mail.mail.statuses import EmailStatus, EmailStatusQuery
 from outbox_mail.outbox.message_state import MessageState, find_error_before_cancellation
 from outbox_mail.outbox.own_names import to_visible_name
 from outbox_mail.outbox.status_pages import Page, build_unknown_position_error
-from outbox_mail.outbox.status_queries import RequestedEntities, restore_entity
+from outbox_mail.outbox.status_queries import Outcome, RequestedEntities, restore_entity
 from outbox_mail.testing.sqlite_outbox import StoredRow, parse_time
 
 
@@ -21,6 +23,9 @@ def list_email_statuses(emails: Sequence[StoredRow], query: EmailStatusQuery) ->
     rows = _select_rows(emails, query.entities, query.ids, query.account)
     if query.page:
         rows = _list_newest_before(rows, query.page)
+    if query.recipient_spellings is not None:
+        addresses = set(map(normalize_recipient, query.recipient_spellings))
+        rows = [row for row in rows if addresses & set(map(normalize_recipient, row["to"] + row["cc"] + row["bcc"]))]
     if query.tag is not None:
         rows = [row for row in rows if query.tag in row["tags"]]
     if query.idempotency_keys is not None:
@@ -56,6 +61,9 @@ def _build_email_status(row: StoredRow, requested: RequestedEntities | None) -> 
         error_code=error_code,
         error=error,
         account=row.get("account"),
+        category=row.get("category"),
+        subject=row.get("subject"),
+        recipients=list_recipient_statuses({"outcomes": None, **row}, Outcome(state, error_code, error)),
         to=tuple(row["to"]),
     )
 

@@ -43,6 +43,7 @@ def compose(
     dkim: DkimKeyRing | None = None,
     staging: StagingRestrictions | None = None,
     is_optional: bool = False,
+    visible_subject: str | None = None,
 ) -> ComposedEmail:
     """Build and return the complete MIME email for a message. The same inputs always produce the same bytes.
 
@@ -136,6 +137,7 @@ def compose(
         template_snapshot_id=content.template_snapshot.id if content.template_snapshot else None,
         is_urgent=message.priority == Priority.HIGH,
         is_optional=is_optional,
+        visible_subject=visible_subject,
     )
 
 

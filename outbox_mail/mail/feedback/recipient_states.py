@@ -1,7 +1,7 @@
 """The rules that turn the stored feedback about an email into the state of each recipient, and of the email."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
@@ -34,6 +34,8 @@ class RecipientState:
     provider: str
     history: tuple[Feedback, ...]
     """All notifications about the recipient, oldest first."""
+    is_copy: bool = False
+    """Whether the recipient only gets a copy, and so does not affect the email's state."""
 
     @property
     def proves_arrival(self) -> bool:
@@ -46,17 +48,21 @@ class RecipientState:
         return _MESSAGE_STATES.get(self.kind, MessageState.SENT)
 
 
-def build_recipient_states(message_id: UUID, rows: Iterable[dict[str, Any]]) -> list[RecipientState]:
+def build_recipient_states(
+    message_id: UUID, rows: Iterable[dict[str, Any]], copied_addresses: Collection[str]
+) -> list[RecipientState]:
     """Return the state of each recipient, from an email's rows of ``email_feedback`` in ``FEEDBACK_ORDER_SQL``."""
     by_recipient: dict[str, list[dict[str, Any]]] = defaultdict(list)
     for row in rows:
         by_recipient[row["recipient"]].append(row)
-    return [_build_state(message_id, each) for each in by_recipient.values()]
+    return [
+        _build_state(message_id, each, is_copy=address in copied_addresses) for address, each in by_recipient.items()
+    ]
 
 
 def find_worst_problem(states: Iterable[RecipientState]) -> RecipientState | None:
-    """Return the recipient with the worst outcome, or None if no recipient has a bounce, a drop or a complaint."""
-    problems = [state for state in states if state.kind in _MESSAGE_STATES]
+    """Return the recipient with the worst bounce, drop or complaint, or None if there is none. Copies do not count."""
+    problems = [state for state in states if state.kind in _MESSAGE_STATES and not state.is_copy]
     worst = combine_kinds(state.kind for state in problems)
     return next((state for state in problems if state.kind is worst), None)
 
@@ -82,7 +88,7 @@ def _has_time(row: dict[str, Any]) -> bool:
     return bool(row["occurred_at"] != row["received_at"])
 
 
-def _build_state(message_id: UUID, rows: Sequence[dict[str, Any]]) -> RecipientState:
+def _build_state(message_id: UUID, rows: Sequence[dict[str, Any]], *, is_copy: bool) -> RecipientState:
     history = tuple(
         Feedback(
             event_key=row["event_key"],
@@ -112,4 +118,5 @@ def _build_state(message_id: UUID, rows: Sequence[dict[str, Any]]) -> RecipientS
         row["occurred_at"],
         row["provider"],
         history,
+        is_copy,
     )

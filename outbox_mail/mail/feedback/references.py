@@ -4,13 +4,14 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID
 
+from outbox_mail.mail.copied_recipients import list_copied_addresses
 from outbox_mail.mail.search.terms import normalize_provider_id
 
 if TYPE_CHECKING:
     from psycopg import Cursor
 
 EMAILS_SQL: Final = " UNION ALL ".join(
-    f"SELECT id, provider_message_id, entity_type, entity_id, account FROM {table}"
+    f'SELECT id, provider_message_id, entity_type, entity_id, account, "to", cc, bcc FROM {table}'
     for table in ("email_messages", "email_messages_archive")
 )
 """A query for the identifiers of all live and archived emails."""
@@ -39,6 +40,7 @@ class EmailReference(NamedTuple):
     """The provider's ids. An SMTP email has several if its recipients were split across transactions."""
     entity: tuple[str, str] | None
     account: str | None = None
+    copied_addresses: frozenset[str] = frozenset()
 
 
 def read_email_references(cursor: Cursor[dict[str, Any]], ids: Collection[UUID]) -> dict[UUID, EmailReference]:
@@ -48,6 +50,7 @@ def read_email_references(cursor: Cursor[dict[str, Any]], ids: Collection[UUID])
             list(filter(None, map(normalize_provider_id, (row["provider_message_id"] or "").split(", ")))),
             (row["entity_type"], row["entity_id"]) if row["entity_type"] and row["entity_id"] else None,
             row["account"],
+            list_copied_addresses(row),
         )
         for row in cursor.execute(f"SELECT * FROM ({EMAILS_SQL}) m WHERE id = ANY (%s)", [list(ids)])
     }

@@ -9,6 +9,7 @@ from outbox_mail.mail.request import build_email_option_columns
 from outbox_mail.mail.secrets.keys import load_producer_keys
 from outbox_mail.mail.secrets.stored_parameters import encrypt_parameters
 from outbox_mail.mail.subscriptions.categories import require_one_recipient
+from outbox_mail.mail.templates.names import PRERENDERED_READABLE
 from outbox_mail.outbox.write.table_spec import Row
 from outbox_mail.outbox.write.text_encoding import encode_array, encode_json
 
@@ -45,6 +46,8 @@ def _build_row(request: Mapping[str, Any]) -> Row:
         parameters = encrypt_parameters(row["id"], parameters, request["sensitive"], keys)
     row["template"] = request["template"]
     assign_lane(row)
+    if request["template"] == PRERENDERED_READABLE:
+        row["subject"] = parameters["subject"]
     row["schema_version"] = "1"
     row["parameters"] = encode_json(parameters)
     if request["sender"] is not None:

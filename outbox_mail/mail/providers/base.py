@@ -63,6 +63,8 @@ class ComposedEmail:
     """Whether the email has a category, bulk priority or a ``List-Unsubscribe`` header."""
     outcome_details: Mapping[str, str] | None = field(default=None, repr=False, compare=False)
     """The values that the outbox stores with the outcome of each accepted recipient. Providers ignore them."""
+    visible_subject: str | None = field(default=None, repr=False, compare=False)
+    """The subject that the outbox stores, or None if it is sensitive. Providers ignore it."""
 
     @property
     def domains(self) -> Sequence[str]:

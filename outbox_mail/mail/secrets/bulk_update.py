@@ -305,7 +305,10 @@ def _update_batch(
         changes = {row.id: changed for row in rows if (changed := change(row)) is not None}
         if changes:
             connection.execute(
-                f"""UPDATE {table} m SET parameters = c.parameters, parameter_types = nullif(c.types, '{{}}')
+                # The stored subject may contain a parameter that has only now become a secret.
+                f"""UPDATE {table} m SET parameters = c.parameters, parameter_types = nullif(c.types, '{{}}'),
+                        subject = CASE WHEN m.parameters -> '{SECRETS}'
+                            ?& ARRAY(SELECT jsonb_object_keys(c.parameters -> '{SECRETS}')) THEN m.subject END
                     FROM unnest(%s::uuid[], %s::jsonb[], %s::jsonb[]) c (id, parameters, types) WHERE m.id = c.id""",
                 [
                     list(changes),

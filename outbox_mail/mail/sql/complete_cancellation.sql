@@ -10,7 +10,7 @@ UPDATE email_messages m
 SET
   status = 'FAILED', locked_at = NULL, sent_at = NULL, failed_at = now(), hold_id = NULL,
   error_code = 'cancelled_by_application',
-  parameters = '{"$secrets": {"content": null}}', parameter_types = NULL,
+  parameters = '{"$secrets": {"content": null}}', parameter_types = NULL, subject = NULL,
   error_message = CASE
     WHEN m.status = 'FAILED' OR (
       (m.outcomes @? 'lax $.* ? (@.state == "accepted")'::jsonpath) IS TRUE

@@ -9,18 +9,22 @@
 -- An email may have arrived if a recipient was accepted, or if the outcome of an attempt is unknown. Each OFFSET 0 makes
 -- the planner look up the attempts of that one email, instead of hashing the attempts of all emails.
 --
+-- The searches by recipient repeat the expressions of address_index.py and recipient_index.py, in order to use the indexes.
+--
 -- Only a template knows which parameters are secret, so all are removed. Workers of every release fail an email whose
 -- secret is null, instead of sending it.
 CREATE OR REPLACE FUNCTION outbox_cancel_emails_v3(
     id uuid DEFAULT NULL, idempotency_key text DEFAULT NULL, entity_type text DEFAULT NULL,
     entity_id text DEFAULT NULL, template text DEFAULT NULL, tags text[] DEFAULT NULL,
     free_sent_keys boolean DEFAULT false, account text DEFAULT NULL, own_names boolean DEFAULT true,
-    all_accounts boolean DEFAULT false)
+    all_accounts boolean DEFAULT false, recipients text[] DEFAULT NULL)
 RETURNS TABLE (message_id uuid, cancelled boolean) LANGUAGE plpgsql
 SET enable_seqscan = off SET jit = off AS $function$
 #variable_conflict use_variable
 DECLARE
-    is_selected_by_tags boolean := id IS NULL AND idempotency_key IS NULL AND entity_id IS NULL;
+    is_search boolean := id IS NULL AND idempotency_key IS NULL AND entity_id IS NULL;
+    addresses text[] := ARRAY(
+        SELECT lower(btrim(split_part(r, '<', -1), '> ') COLLATE "C") FROM pg_catalog.unnest(recipients) r);
     lock_count int := coalesce(nullif(current_setting('outbox_mail.cancel_locks', true), ''), '0');
     prefix text := account || chr(31);
     given_key text := idempotency_key;
@@ -34,8 +38,9 @@ BEGIN
         RAISE insufficient_privilege USING MESSAGE = 'permission denied to cancel emails. As the owner of the tables, '
             'run the SQL from outbox-mail migrate --roles, and grant outbox_producer to this role';
     END IF;
-    IF is_selected_by_tags AND tags[1] IS NULL OR (entity_type IS NULL) <> (entity_id IS NULL) THEN
-        RAISE invalid_parameter_value USING MESSAGE = 'Pass id, idempotency_key, tags, or entity_type and entity_id';
+    IF is_search AND tags[1] IS NULL AND recipients[1] IS NULL OR (entity_type IS NULL) <> (entity_id IS NULL) THEN
+        RAISE invalid_parameter_value
+            USING MESSAGE = 'Pass id, idempotency_key, tags, recipients, or entity_type and entity_id';
     END IF;
     IF account = '' THEN
         RAISE invalid_parameter_value USING MESSAGE = 'account must not be empty';
@@ -57,13 +62,46 @@ BEGIN
     -- A transaction takes only its share of the lock table, which would otherwise overflow in a long loop.
     IF id IS NULL AND lock_count < current_setting('max_locks_per_transaction')::int THEN
         PERFORM pg_advisory_xact_lock(pg_catalog.hashtextextended(
-            coalesce(entity_type || ' ' || entity_id, idempotency_key, pg_catalog.concat(account, tags)), 7035617));
+            coalesce(entity_type || ' ' || entity_id, idempotency_key, pg_catalog.concat(account, tags, addresses[1])),
+            7035617));
         PERFORM set_config('outbox_mail.cancel_locks', (lock_count + 1)::text, true);
     END IF;
 
     -- An operator may commit a copy while the lock below is awaited. Its original is then discarded, so select again.
     FOR pass IN 1..2 LOOP
-        IF is_selected_by_tags THEN
+        IF is_search AND recipients IS NOT NULL THEN
+            -- This is one statement, because an email moves from one index to the other when it finishes.
+            selected := ARRAY(
+                SELECT m.id FROM pg_catalog.unnest(addresses) a, LATERAL (
+                    SELECT m.id FROM email_messages m
+                    WHERE ((m.status IN ('SENT', 'FAILED') OR pg_catalog.cardinality(m."to")
+                                + pg_catalog.cardinality(m.cc) + pg_catalog.cardinality(m.bcc) > 1)
+                            AND greatest(pg_catalog.array_ndims(m."to"), pg_catalog.array_ndims(m.cc),
+                                pg_catalog.array_ndims(m.bcc)) = 1) IS TRUE
+                        AND pg_catalog.jsonb_path_query_array(replace(translate(lower(
+                            pg_catalog.jsonb_path_query_array(pg_catalog.jsonb_object(
+                                pg_catalog.array_remove(
+                                    m."to" OPERATOR(pg_catalog.||) m.cc OPERATOR(pg_catalog.||) m.bcc, NULL),
+                                pg_catalog.array_remove(
+                                    m."to" OPERATOR(pg_catalog.||) m.cc OPERATOR(pg_catalog.||) m.bcc, NULL)),
+                                '$.*')::text COLLATE "C"), '> ', ''), '<', '","')::jsonb, '$[*]?(@ like_regex "@")')
+                            @> pg_catalog.jsonb_build_array(translate(a, '> ', ''))
+                    OFFSET 0) m
+                UNION ALL
+                SELECT m.id FROM pg_catalog.unnest(addresses) a, pg_catalog.generate_series(1, 3) p, LATERAL (
+                    SELECT m.id FROM email_messages m
+                    WHERE m.status IN ('PENDING', 'SENDING') AND coalesce(m."to"[1], m.cc[1], m.bcc[1]) IS NOT NULL
+                        AND pg_catalog.hashtextextended((coalesce(m.account, '') || ' ') || lower(btrim(
+                            split_part(coalesce(m."to"[1], m.cc[1], m.bcc[1]), '<', -1), '> ') COLLATE "C"), m.priority)
+                            = pg_catalog.hashtextextended(coalesce(account, '') || ' ' || a, p)
+                    OFFSET 0) m
+                UNION ALL
+                SELECT m.id FROM email_messages m
+                WHERE all_accounts AND m.status IN ('PENDING', 'SENDING')
+                    AND coalesce(m."to"[1], m.cc[1], m.bcc[1]) IS NOT NULL
+                    AND lower(btrim(split_part(coalesce(m."to"[1], m.cc[1], m.bcc[1]), '<', -1), '> ') COLLATE "C")
+                        = ANY (addresses));
+        ELSIF is_search THEN
             selected := ARRAY(
                 SELECT m.id FROM email_messages m
                 WHERE m.tags OPERATOR(pg_catalog.@>) tags AND m.tags OPERATOR(pg_catalog.<>) '{}'::text[]);
@@ -93,7 +131,8 @@ BEGIN
                 SELECT f.member FROM family f);
         END IF;
 
-        -- An email that an earlier call stopped is skipped, unless it has kept its key.
+        -- An email that an earlier call stopped is skipped, unless it has kept its key. So is one that is addressed to
+        -- somebody other than the recipients.
         selected := ARRAY(
             SELECT m.id FROM email_messages m
             WHERE selected[1] IS NOT NULL AND m.id = ANY (selected)
@@ -104,7 +143,11 @@ BEGIN
                     OR (template, m.template) = ('outbox_mail/ready_made', 'outbox_mail/ready_made_readable'))
                 AND (m.account IS NOT DISTINCT FROM account
                     OR account IS NULL AND (id IS NOT NULL OR all_accounts)) IS TRUE
-                AND (tags IS NULL OR m.tags OPERATOR(pg_catalog.@>) tags) IS TRUE);
+                AND (tags IS NULL OR m.tags OPERATOR(pg_catalog.@>) tags) IS TRUE
+                AND (recipients IS NULL OR NOT EXISTS (
+                    SELECT FROM pg_catalog.unnest(CASE WHEN pg_catalog.cardinality(m."to") > 0 THEN m."to"
+                        ELSE m.cc OPERATOR(pg_catalog.||) m.bcc END) r
+                    WHERE (lower(btrim(split_part(r, '<', -1), '> ') COLLATE "C") = ANY (addresses)) IS NOT TRUE)));
         IF selected[1] IS NULL THEN
             RETURN;
         END IF;
@@ -139,7 +182,7 @@ BEGIN
             WHEN m.error_code = 'cancelled_by_application' THEN m.error_message
             ELSE pg_catalog.left(pg_catalog.concat(
                 'cancelled by the application (was ', m.error_code, ': ', m.error_message, ')'), 1000) END,
-        parameters = '{"$secrets": {"content": null}}', parameter_types = NULL,
+        parameters = '{"$secrets": {"content": null}}', parameter_types = NULL, subject = NULL,
         idempotency_key = CASE WHEN free_sent_keys IS NOT TRUE AND (
             (m.outcomes @? 'lax $.* ? (@.state == "accepted")'::jsonpath) IS TRUE
             OR EXISTS (SELECT FROM email_attempts a WHERE a.message_id = m.id AND a.error_class = 'unknown' OFFSET 0))

@@ -45,4 +45,4 @@ def read_delivery_states(
     grouped: dict[UUID, list[dict[str, Any]]] = defaultdict(list)
     for row in cursor.execute(_FETCH, {"ids": list(emails), "provider_ids": list(owners)}):
         grouped[row["message_id"] or owners[row["provider_message_id"]]].append(row)
-    return {id_: build_recipient_states(id_, rows) for id_, rows in grouped.items()}
+    return {id_: build_recipient_states(id_, rows, emails[id_].copied_addresses) for id_, rows in grouped.items()}

@@ -206,7 +206,8 @@ def _fetch_message_row(
     for name, is_readable in readable.items():
         if name == "parameters":
             selected.append(parameters_sql)
-        elif is_readable:
+        # Operators see subjects through subjects.py, which masks what has since become sensitive.
+        elif is_readable and name != "subject":
             selected.append(f'm."{name}"')
     return cursor.execute(f"SELECT {', '.join(selected)} FROM {table} m WHERE m.id = %s", [id_]).fetchone()
 

@@ -3,12 +3,14 @@
 Django's admin imports this module, and may have only psycopg2.
 """
 
+import json
 from collections.abc import Iterable, Mapping
 from typing import Any
 from uuid import UUID
 
 lazy from psycopg import Connection, Cursor
 
+from outbox_mail.mail.copied_recipients import has_missed_only_copies
 from outbox_mail.mail.feedback.recipient_states import derive_feedback_state
 from outbox_mail.operations.feedback.delivery_state import read_delivery_states
 from outbox_mail.outbox.holds.conditions import build_hold_is_active_sql, build_hold_matches_sql
@@ -49,6 +51,12 @@ def read_message_states(
         )
         for id_, row in by_id.items()
     }
+    partly_sent = [id_ for id_, state in states.items() if state is MessageState.PARTLY_SENT]
+    if outbox.has_multiple_recipients:
+        # Select JSON as text, because Django configures the two drivers to decode it differently.
+        for row in _read_messages(cursor, outbox, partly_sent, 'm."to", m.cc, m.bcc, m.outcomes::text'):
+            if has_missed_only_copies({**row, "outcomes": json.loads(row["outcomes"] or "{}")}):
+                states[row["id"]] = MessageState.SENT
     pending = [id_ for id_, row in by_id.items() if row["status"] == Status.PENDING]
     if pending:
         query = (
@@ -63,18 +71,24 @@ def _find_accepted_dismissals(
     cursor: Cursor[dict[str, Any]], outbox: Outbox, rows: Iterable[Mapping[str, Any]]
 ) -> set[UUID]:
     """Return the ids of the dismissed messages that were accepted for a recipient."""
-    remaining = {row["id"] for row in rows if derive_state(row["status"], row["error_code"]).is_dismissed}
-    accepted = set()
+    ids = {row["id"] for row in rows if derive_state(row["status"], row["error_code"]).is_dismissed}
+    found = _read_messages(cursor, outbox, ids, f"{HAS_ACCEPTED_RECIPIENT} AS is_accepted")
+    return {row["id"] for row in found if row["is_accepted"]}
+
+
+def _read_messages(
+    cursor: Cursor[dict[str, Any]], outbox: Outbox, ids: Iterable[UUID], columns: str
+) -> list[dict[str, Any]]:
+    """Return the id and the given columns of live or archived messages."""
+    remaining = set(ids)
+    rows: list[dict[str, Any]] = []
     # The archive is read only if necessary, because the role of Django's admin may have no access to it.
     for table in (outbox.table, outbox.archive):
         if not remaining:
             break
-        query = f"SELECT m.id, {HAS_ACCEPTED_RECIPIENT} AS is_accepted FROM {table} m WHERE m.id = ANY (%s)"
-        for row in cursor.execute(query, [list(remaining)]):
-            remaining.discard(row["id"])
-            if row["is_accepted"]:
-                accepted.add(row["id"])
-    return accepted
+        rows += cursor.execute(f"SELECT m.id, {columns} FROM {table} m WHERE m.id = ANY (%s)", [list(remaining)])
+        remaining -= {row["id"] for row in rows}
+    return rows
 
 
 def fetch_current_hold(

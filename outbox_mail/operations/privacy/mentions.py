@@ -18,7 +18,7 @@ from outbox_mail.outbox.db.timeouts import set_transaction_parameters
 _SHARED: Final = ("entity_id", "ordering_key", "trace_context", "error_message", "provider_message_id", "outcomes")
 _EMAIL: Final = (
     *("to", "cc", "bcc", "sender", "reply_to", "headers", "parameters", "parameter_types", "attachments"),
-    *("tags", "idempotency_key", "entity_type", *_SHARED),
+    *("subject", "tags", "idempotency_key", "entity_type", *_SHARED),
 )
 
 FEEDBACK_COLUMNS: Final[Mapping[str, tuple[str, ...]]] = {

@@ -27,8 +27,8 @@ from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.records import Outbox
 
 _RECIPIENTS: Final = ("to", "cc", "bcc")
-_PARAMETERS: Final = ("parameters", "parameter_types")
-PENDING_COLUMNS: Final = frozenset({*_RECIPIENTS, *_PARAMETERS})
+_CONTENT: Final = ("parameters", "parameter_types", "subject")
+PENDING_COLUMNS: Final = frozenset({*_RECIPIENTS, *_CONTENT})
 """The columns that may change in an email that is still to be sent."""
 _BY_ID: Final = "t.id = ANY (%(ids)s)"
 _BY_EVENT: Final = "t.event_id = ANY (%(ids)s)"
@@ -157,7 +157,7 @@ def _redact_pending_emails(
     """
     query = f"SELECT id FROM {MAIL.table} WHERE id = ANY (%s) AND status = 'PENDING'"
     pending = [id_ for (id_,) in connection.execute(query, [list(ids)])]
-    redact_columns(connection, matcher, MAIL.table, _PARAMETERS, replacement, condition=_BY_ID, ids=pending)
+    redact_columns(connection, matcher, MAIL.table, _CONTENT, replacement, condition=_BY_ID, ids=pending)
     return pending
 
 

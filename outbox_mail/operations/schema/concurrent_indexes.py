@@ -7,6 +7,7 @@ from typing import Any, Final
 import psycopg
 
 from outbox_mail.errors import MigrationError
+from outbox_mail.mail.address_index import ADDRESS_INDEX_CONDITION, ADDRESS_INDEX_KEY
 from outbox_mail.mail.mailing_index import MAILING_INDEX
 from outbox_mail.mail.recipient_index import RECIPIENT_INDEX
 from outbox_mail.operations.schema.migration_connection import (
@@ -56,6 +57,8 @@ _PREBUILT_INDEXES: Final = {
     "outbox_events_turns_ahead ON outbox_events (priority, COALESCE(account, ''::text), position) "
     "WHERE (routed_at IS NULL) IS TRUE": "0026",
     "outbox_events_type_ahead ON outbox_events (type, position) WHERE (routed_at IS NULL) IS FALSE": "0026",
+    f"email_messages_addresses_ahead ON email_messages USING gin ({ADDRESS_INDEX_KEY.format(row='')} jsonb_path_ops) "
+    f"WITH (fastupdate = off) WHERE {ADDRESS_INDEX_CONDITION.format(row='')}": "0029",
 }
 """The indexes that are built concurrently before migrating, so that building them does not block writes.
 

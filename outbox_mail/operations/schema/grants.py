@@ -225,7 +225,7 @@ _STATUS_COLUMNS: Final = (
     "account",
 )
 _READ_STATUSES: Final = (
-    Grant(_READ, (MAIL.table,), (*_STATUS_COLUMNS, "created_at", "send_at", "provider_message_id")),
+    Grant(_READ, (MAIL.table,), (*_STATUS_COLUMNS, "created_at", "send_at", "provider_message_id", "subject")),
     # Needed to tell whether and when a cancelled email was accepted for a recipient.
     Grant(_READ, (MAIL.table,), ("outcomes",)),
     Grant(_READ, (MAIL.attempts,), ("message_id", "error_code", "failed_at")),
@@ -315,6 +315,7 @@ _WORKER: Final = (
     *_TRANSITION_GRANTS,
     # Sensitive parameters are removed when the email is SENT.
     Grant("UPDATE", (MAIL.table,), ("parameters", "parameter_types")),
+    Grant("UPDATE", (MAIL.table,), ("subject",)),
     # Needed to free the key of an email that was cancelled during its attempt.
     Grant("UPDATE", (MAIL.table,), ("idempotency_key",)),
     Grant("UPDATE", ("outbox_events",), ("routed_at",)),
@@ -419,6 +420,7 @@ _CONSOLE: Final = (
             "ordering_key",
             "trace_context",
             "parameter_types",
+            "subject",
         ),
     ),
     Grant("UPDATE", (MAIL.archive,), ("error_message", "outcomes", "provider_message_id")),

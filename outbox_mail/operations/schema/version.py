@@ -55,7 +55,7 @@ _OWN_NAMES_VERSION: Final = "0027"
 """The revision from which entities and keys belong to their account."""
 _CATEGORY_VERSION: Final = "0028"
 """The revision that adds ``category`` and the table of subscriptions."""
-LATEST_VERSION: Final = "0028"
+LATEST_VERSION: Final = "0029"
 """The last revision that this release contains, which its services and commands require."""
 LATER_TABLES: Final = {"email_outbox_files": _ATTACHMENTS_VERSION, "email_subscriptions": _CATEGORY_VERSION}
 """Maps each table that is newer than ``TABLES_VERSION`` to the revision that creates it."""
@@ -88,6 +88,9 @@ _HAS_TURNS_INDEX_SQL: Final = """
     WHERE indrelid = to_regclass('outbox_events') AND c.relname = 'outbox_events_turns'"""
 _HAS_CATEGORY_SQL: Final = """
     SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(table_name) AND attname = 'category')
+    FROM (VALUES ('email_messages'), ('email_messages_archive')) AS m (table_name)"""
+_HAS_SUBJECT_SQL: Final = """
+    SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(table_name) AND attname = 'subject')
     FROM (VALUES ('email_messages'), ('email_messages_archive')) AS m (table_name)"""
 
 
@@ -183,6 +186,8 @@ def _find_index_revision(run_query: QueryRunner) -> str:
         _MAILING_VERSION: any(run_query(_HAS_TURNS_INDEX_SQL)),
         _TURNS_VERSION: any("all_accounts" in each for each in _read_function_source(run_query, V3_FUNCTION_NAME)),
         _OWN_NAMES_VERSION: all(run_query(_HAS_CATEGORY_SQL)),
+        _CATEGORY_VERSION: all(run_query(_HAS_SUBJECT_SQL))
+        and any("recipients" in each for each in _read_function_source(run_query, V3_FUNCTION_NAME)),
     }
     return next((revision for revision, is_past in is_superseded.items() if not is_past), LATEST_VERSION)
 

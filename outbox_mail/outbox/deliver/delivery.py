@@ -267,6 +267,7 @@ class DeliveryPipeline:
             self._postpone_rate_limited_message(job, message, sent.error)
         elif sent.decision and not _are_all_outcomes_final(sent):
             failure = _add_refusals(_build_attempt_failure(sent), suppressed)
+            failure = replace(failure, subject=request.prepared.visible_subject)
             if request.prepared.outcome_details and failure.outcomes:
                 failure = replace(failure, outcomes=add_details(failure.outcomes, request.prepared.outcome_details))
             self._retry_or_fail(job, message, sent.decision, failure, sent.hold_id)
@@ -288,6 +289,7 @@ class DeliveryPipeline:
         states = merge_recipient_states(message, outcomes)
         if RecipientState.ACCEPTED not in states:
             failure = build_rejection_failure(ErrorClass.PERMANENT, "recipients_refused", provider, outcomes)
+            failure = replace(failure, subject=request.prepared.visible_subject)
             self._recorder.record_final_failure(job, message, failure)
             return
         refused = states.count(RecipientState.REFUSED)
@@ -514,6 +516,7 @@ def _build_acceptance(
         remote_id=remote_id,
         call=job.call,
         remote_id_context=remote_id_context,
+        subject=prepared.visible_subject,
     )
 
 

@@ -147,6 +147,10 @@ class PreparedMessage(Protocol):
     def outcome_details(self) -> Mapping[str, str] | None:
         """The values to store with the outcome of each accepted recipient, if any."""
 
+    @property
+    def visible_subject(self) -> str | None:
+        """The subject to store with the result, or None if there is none or it is sensitive."""
+
 
 class IdempotencySupport(Protocol):
     """Describes how long a provider ignores repeated requests that have the same idempotency token."""

@@ -9,7 +9,6 @@ import sqlalchemy as sa
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
 
-from outbox_mail import enqueue
 from outbox_mail.alembic import upgrade
 from outbox_mail.operations.migrate import migrate, upgrade_schema
 from outbox_mail.operations.schema.plain_ids import PlainIdsError
@@ -62,7 +61,7 @@ def test_nothing_converts_without_confirmation(older, database_url):
 
 
 def test_accounts_with_their_own_names_are_not_asked(older, database_url):
-    enqueue(older, to="ada@example.com", template="HELLO", account="acme", entity=("order", 1), idempotency_key="k")
+    insert_email(older, account="acme", entity_type="order", entity_id="acme\x1f1", idempotency_key="acme\x1fk")
     insert_email(older, account="bolt")
     insert_email(older, idempotency_key="k")
     older.execute(INSERT_EVENT, ["erased-1", None, "acme"])

@@ -63,6 +63,7 @@ class PreparedNote:
     template_snapshot_id: None = None
     redacted_parameters: None = None
     outcome_details: None = None
+    visible_subject: None = None
 
 
 class NoteChannel:
