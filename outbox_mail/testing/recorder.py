@@ -21,7 +21,7 @@ from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.events import emission
 from outbox_mail.events import statuses as event_statuses
 from outbox_mail.events.insert import OUTBOX_EVENTS
-from outbox_mail.mail import cancellation
+from outbox_mail.mail import cancellation, suppressions
 from outbox_mail.mail import statuses as email_statuses
 from outbox_mail.mail.attachments.database_refs import parse_database_ref
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
@@ -49,6 +49,7 @@ from outbox_mail.testing.connections import (
     unwrap_connection,
 )
 from outbox_mail.testing.project_settings import load_project_settings
+from outbox_mail.testing.recorded_suppressions import RecordedSuppressions
 from outbox_mail.testing.sqlite_outbox import SqliteOutbox
 from outbox_mail.testing.sqlite_statuses import list_email_statuses, list_event_statuses
 
@@ -125,6 +126,7 @@ class OutboxRecorder:
         self.files: Final[dict[str, bytes]] = {}
         """The content of the attachments that have no store, by ``storage_ref``."""
         self.sqlite: Final = SqliteOutbox()
+        self._suppressions: Final = RecordedSuppressions(self.sqlite)
 
     @contextmanager
     def recording(self) -> Iterator[None]:
@@ -136,6 +138,7 @@ class OutboxRecorder:
             cancellation: self._build_cancel_wrappers(),
             email_statuses: self._build_email_status_wrappers(),
             event_statuses: self._build_event_status_wrappers(),
+            suppressions: self._suppressions.build_wrappers(),
         }
         with ExitStack() as stack:
             stack.callback(self.sqlite.close)
@@ -167,6 +170,7 @@ class OutboxRecorder:
 
     def delete_committed_rows(self) -> None:
         """Delete the committed rows, so that they and their idempotency keys cannot affect later tests."""
+        self._suppressions.delete_committed_rows()
         for table in (EVENTS, MAILS):
             # A test may have dropped its database by now.
             with suppress(psycopg.Error):

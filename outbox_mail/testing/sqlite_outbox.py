@@ -136,6 +136,12 @@ class SqliteOutbox:
         """Return the ids of the messages that an open transaction has changed."""
         return [update.message_id for update in self._updates if update.id not in self.committed]
 
+    def track_change(self, connection: Any) -> UUID:
+        """Return an id under which ``committed`` will have the outcome of the connection's transaction."""
+        id_ = uuid4()
+        self._add_to_transaction(connection, [id_])
+        return id_
+
     def close(self) -> None:
         """Stop tracking commits and rollbacks on the SQLite connections."""
         self._cleanup.close()
