@@ -38,6 +38,7 @@ from outbox_mail.outbox.status import Status
 if TYPE_CHECKING:
     from psycopg import Connection
 
+_MAILBOX_TOKEN: Final = re.compile(r'"(?:[^"\\]|\\.)*+"?|\([^()]*\)|@|[,;][,;\s]*')
 MAX_TEXT_CHARS: Final = 1000
 MAX_ADDRESSES: Final = 1000
 CANCELLED_CODES: Final = ("cancelled", APPLICATION_CANCEL_CODE)
@@ -382,17 +383,30 @@ def parse_filter_fields(outbox: Outbox, values: Mapping[str, str]) -> MessageFil
 
 
 def split_addresses(text: str) -> list[str]:
-    """Split user input into addresses, separated by newlines, commas, semicolons or spaces."""
+    """Split user input into addresses, separated by newlines, commas, semicolons or spaces. They may have names."""
     addresses: list[str] = []
     for line in text.splitlines():
-        parts = [part for part in re.split(r"[,;\s]+", line) if part]
-        has_only_addresses = all("@" in part for part in parts) and '"' not in line and "<" not in line
-        if parts and has_only_addresses:
-            addresses += parts
-        elif line.strip():
-            # Any comma or space is part of a display name: Ayşe Yılmaz <ayse@example.com>
-            addresses.append(line.strip())
+        for mailbox in _split_after_addresses(line):
+            parts = [part for part in re.split(r"[,;\s]+", mailbox) if part]
+            has_only_addresses = all("@" in part for part in parts) and '"' not in mailbox and "<" not in mailbox
+            if parts and has_only_addresses:
+                addresses += parts
+            elif mailbox.strip():
+                # Any comma or space is part of a display name: Yılmaz, Ayşe <ayse@example.com>
+                addresses.append(mailbox.strip())
     return addresses
+
+
+def _split_after_addresses(line: str) -> list[str]:
+    """Split a line at the commas and semicolons that follow an address, outside quotes and comments."""
+    mailboxes, start, has_address = [], 0, False
+    for token in _MAILBOX_TOKEN.finditer(line):
+        if token[0] == "@":
+            has_address = True
+        elif has_address and token[0][0] in ",;":
+            mailboxes.append(line[start : token.start()])
+            start, has_address = token.end(), False
+    return [*mailboxes, line[start:]]
 
 
 def _build_like_pattern(text: str) -> str:
