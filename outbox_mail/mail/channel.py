@@ -41,8 +41,8 @@ from outbox_mail.mail.secrets.stored_parameters import (
 from outbox_mail.mail.sender_domains import SenderDomains
 from outbox_mail.mail.staging_safeguards import StagingRestrictions
 from outbox_mail.mail.subscriptions.sending import (
+    Subscriptions,
     add_unsubscribe_headers,
-    check_subscription,
     find_unsubscribe_url,
     is_optional,
 )
@@ -107,8 +107,8 @@ class MailChannel:
     """The time for which a new email waits for a template or schema version that no running worker has."""
     requires_sender: bool = False
     """Whether an email waits for the operator instead of being sent from the placeholder address."""
-    unsubscribe_url: str = ""
-    """The public URL of the unsubscribe page, if it is set."""
+    subscriptions: Subscriptions | None = None
+    """The choices and links for email that has a category."""
     _get_sent_template: Callable[[UUID], SentTemplate] = field(init=False, repr=False, compare=False)
     _templates_missing_images: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
 
@@ -147,9 +147,7 @@ class MailChannel:
         Raises ``BudgetExceededError`` if the email must wait until other large emails release their memory, and
         ``DeliveryError`` if its recipient has unsubscribed.
         """
-        link = None
-        if message.category is not None:
-            link = check_subscription(cast("Database", self.database), message, self.unsubscribe_url)
+        link = self.subscriptions.check(message) if self.subscriptions else None
         parameters = self._load_parameters(message)
         encrypted = get_secret_names(parameters)
         if encrypted:

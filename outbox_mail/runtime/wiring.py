@@ -34,6 +34,7 @@ from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.mail.routes import ProviderRoutes
 from outbox_mail.mail.secrets.keys import parse_encryption_keys
 from outbox_mail.mail.staging_safeguards import GuardedProvider, load_staging_restrictions
+from outbox_mail.mail.subscriptions.sending import Subscriptions, fetch_subscription
 from outbox_mail.mail.suppression_screen import SCREENED_MAIL, SuppressionScreen
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.inventory import TemplateInventory
@@ -147,7 +148,7 @@ def build_email_delivery(
         template_hook=settings.template_hook,
         template_grace_seconds=settings.template_grace_seconds,
         requires_sender=is_sender_missing(settings, (provider.name for provider in providers)),
-        unsubscribe_url=settings.unsubscribe_url,
+        subscriptions=Subscriptions(partial(fetch_subscription, database), settings.unsubscribe_url),
         outbox=SCREENED_MAIL,
     )
     return DeliveryPipeline(

@@ -1,7 +1,7 @@
 """Delivers a test's emails in-process, using the real delivery code and an in-memory provider."""
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import fields, replace
 from datetime import UTC, datetime, timedelta
@@ -9,12 +9,13 @@ from operator import itemgetter, methodcaller
 from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, SAMPLE_UNSUBSCRIBE_URL, UNSUBSCRIBED_CODE
 from outbox_mail.dev.inbox.messages import ReceivedEmail
 from outbox_mail.errors import DeliveryError, UsageError
 from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.message import Message
 from outbox_mail.mail.providers.memory import MemoryProvider
+from outbox_mail.mail.subscriptions.sending import Subscriptions, fetch_subscription
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.provider import Deadline
@@ -90,7 +91,7 @@ class InlineDelivery:
         lines = [
             f"{named[id_]} is {status}, {code}: {message}"
             for id_, status, code, message in failures
-            if code != APPLICATION_CANCEL_CODE
+            if code not in {APPLICATION_CANCEL_CODE, UNSUBSCRIBED_CODE}
         ]
         if lines:
             raise AssertionError("\n".join(lines))
@@ -100,7 +101,11 @@ class InlineDelivery:
         ]
 
     def _deliver_from_postgresql(self, written: list[RecordedRow], change: _TimeChange) -> list[_Failure]:
-        delivery = _build_delivery(written[0].build_settings(self._settings))
+        def find_subscription(key: Mapping[str, str]) -> tuple[str, bool]:
+            self._record.subscriptions.record_use(written[0].database_url, key)
+            return fetch_subscription(delivery.database, key)
+
+        delivery = _build_delivery(written[0].build_settings(self._settings), find_subscription)
         providers = dict.fromkeys(delivery.dispatch.providers, self._provider)
         # A test must not reach an account's real server either.
         dispatch = replace(delivery.dispatch, providers=providers, accounts=None)
@@ -128,7 +133,7 @@ class InlineDelivery:
         """Render and compose the due emails as a worker does, but without the parts that need its database."""
         settings = written[0].build_settings(self._settings)
         channel = replace(
-            cast("MailChannel", _build_delivery(settings).channel),
+            cast("MailChannel", _build_delivery(settings, self._record.subscriptions.find_in_memory).channel),
             templates=open_project_templates(settings, ""),
             stores=build_attachment_stores(settings, RecordedFiles(self._record.files)),
             queue_snapshot=lambda _snapshot: None,
@@ -169,10 +174,17 @@ class InlineDelivery:
         self._provider.send(channel.prepare(message), Deadline(math.inf))
 
 
-def _build_delivery(settings: Settings) -> DeliveryPipeline:
+def _build_delivery(
+    settings: Settings, find_subscription: Callable[[Mapping[str, str]], tuple[str, bool]]
+) -> DeliveryPipeline:
     """Build a worker's pipeline that waits for neither a deploy nor an operator."""
     delivery = build_email_delivery(settings, Signals(), process="test")
-    channel = replace(cast("MailChannel", delivery.channel), template_grace_seconds=0, requires_sender=False)
+    channel = replace(
+        cast("MailChannel", delivery.channel),
+        template_grace_seconds=0,
+        requires_sender=False,
+        subscriptions=Subscriptions(find_subscription, settings.unsubscribe_url or f"{SAMPLE_UNSUBSCRIBE_URL}/"),
+    )
     return replace(delivery, channel=channel)
 
 

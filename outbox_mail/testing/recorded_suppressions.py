@@ -1,7 +1,6 @@
 """Keeps the suppressions that a test adds from later tests, and stands in for their table on SQLite."""
 
 import time
-from collections.abc import Callable, Generator
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 from uuid import UUID
@@ -11,17 +10,11 @@ import psycopg
 from outbox_mail.mail.suppressions import ADD_SQL, FIND_SQL
 from outbox_mail.outbox.db.qualifying_cursor import use_qualifying_cursors
 from outbox_mail.outbox.write.drivers import Rows, Statement
-from outbox_mail.outbox.write.statements import run_statements, run_statements_async
 from outbox_mail.testing.connections import (
     get_database_url,
-    is_async_sqlite,
-    is_sync_sqlite,
-    unwrap_async_connection,
-    unwrap_connection,
 )
+from outbox_mail.testing.recorded_table import RecordedTable
 from outbox_mail.testing.sqlite_outbox import SqliteOutbox
-
-type _Statements = Generator[Statement, Rows, Any]
 
 # Locked rows are skipped, so that a transaction left open does not block the next test.
 _DELETE_SQL: Final = """
@@ -44,7 +37,7 @@ class _Change(NamedTuple):
     """None if the entry was removed."""
 
 
-class RecordedSuppressions:
+class RecordedSuppressions(RecordedTable):
     """Runs the statements of ``get_suppression()``, ``add_suppression()`` and ``remove_suppression()``."""
 
     def __init__(self, sqlite: SqliteOutbox) -> None:
@@ -52,24 +45,6 @@ class RecordedSuppressions:
         self._changes: Final[list[_Change]] = []
         self._added_keys: Final[dict[str, list[str]]] = {}
         """The keys that were added in PostgreSQL, by database URL."""
-
-    def build_wrappers(self) -> dict[str, Callable[..., Any]]:
-        """Return the replacements for the functions that ``outbox_mail.mail.suppressions`` calls."""
-
-        def run(handle: Any, statements: _Statements) -> Any:
-            connection = unwrap_connection(handle)
-            if is_sync_sqlite(connection):
-                return self._run_in_memory(connection, statements)
-            return run_statements(handle, self._record_additions(connection, statements))
-
-        async def run_async(handle: Any, statements: _Statements) -> Any:
-            connection = await unwrap_async_connection(handle)
-            if is_async_sqlite(connection):
-                return await connection.run_sync(self._run_in_memory, statements)
-            connection = getattr(connection, "sync_connection", connection)
-            return await run_statements_async(handle, self._record_additions(connection, statements))
-
-        return {"run_statements": run, "run_statements_async": run_async}
 
     def delete_committed_rows(self) -> None:
         """Delete the entries that the test has added in PostgreSQL."""
@@ -79,24 +54,9 @@ class RecordedSuppressions:
                 use_qualifying_cursors(connection)
                 connection.execute(_DELETE_SQL, [keys])
 
-    def _record_additions(self, connection: Any, statements: _Statements) -> _Statements:
-        try:
-            statement = next(statements)
-            while True:
-                rows = yield statement
-                if statement.sql == ADD_SQL:
-                    self._added_keys.setdefault(get_database_url(connection), []).append(statement.parameters["key"])
-                statement = statements.send(rows)
-        except StopIteration as finished:
-            return finished.value
-
-    def _run_in_memory(self, connection: Any, statements: _Statements) -> Any:
-        try:
-            statement = next(statements)
-            while True:
-                statement = statements.send(self._execute(connection, statement))
-        except StopIteration as finished:
-            return finished.value
+    def _record(self, connection: Any, statement: Statement) -> None:
+        if statement.sql == ADD_SQL:
+            self._added_keys.setdefault(get_database_url(connection), []).append(statement.parameters["key"])
 
     def _execute(self, connection: Any, statement: Statement) -> Rows:
         rows = {each.key: each.row for each in self._changes if self._sqlite.committed.get(each.id, True)}

@@ -25,6 +25,7 @@ from outbox_mail.mail import cancellation, suppressions
 from outbox_mail.mail import statuses as email_statuses
 from outbox_mail.mail.attachments.database_refs import parse_database_ref
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
+from outbox_mail.mail.subscriptions import choices
 from outbox_mail.outbox.db.qualifying_cursor import use_qualifying_cursors
 from outbox_mail.outbox.message_state import MessageState
 from outbox_mail.outbox.write import rows
@@ -49,6 +50,7 @@ from outbox_mail.testing.connections import (
     unwrap_connection,
 )
 from outbox_mail.testing.project_settings import load_project_settings
+from outbox_mail.testing.recorded_subscriptions import RecordedSubscriptions
 from outbox_mail.testing.recorded_suppressions import RecordedSuppressions
 from outbox_mail.testing.sqlite_outbox import SqliteOutbox
 from outbox_mail.testing.sqlite_statuses import list_email_statuses, list_event_statuses
@@ -127,6 +129,7 @@ class OutboxRecorder:
         """The content of the attachments that have no store, by ``storage_ref``."""
         self.sqlite: Final = SqliteOutbox()
         self._suppressions: Final = RecordedSuppressions(self.sqlite)
+        self.subscriptions: Final = RecordedSubscriptions(self.sqlite)
 
     @contextmanager
     def recording(self) -> Iterator[None]:
@@ -139,6 +142,7 @@ class OutboxRecorder:
             email_statuses: self._build_email_status_wrappers(),
             event_statuses: self._build_event_status_wrappers(),
             suppressions: self._suppressions.build_wrappers(),
+            choices: self.subscriptions.build_wrappers(),
         }
         with ExitStack() as stack:
             stack.callback(self.sqlite.close)
@@ -171,6 +175,7 @@ class OutboxRecorder:
     def delete_committed_rows(self) -> None:
         """Delete the committed rows, so that they and their idempotency keys cannot affect later tests."""
         self._suppressions.delete_committed_rows()
+        self.subscriptions.delete_committed_rows()
         for table in (EVENTS, MAILS):
             # A test may have dropped its database by now.
             with suppress(psycopg.Error):

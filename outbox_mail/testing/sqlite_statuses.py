@@ -5,14 +5,14 @@ from datetime import UTC, datetime
 from typing import Any
 from uuid import UUID
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.events.statuses import EventStatus, EventStatusQuery
 from outbox_mail.mail.feedback.model import normalize_recipient
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.recipient_statuses import list_recipient_statuses
 from outbox_mail.mail.statuses import EmailStatus, EmailStatusQuery
-from outbox_mail.outbox.message_state import MessageState, find_error_before_cancellation
+from outbox_mail.outbox.message_state import MessageState, derive_state, find_error_before_cancellation
 from outbox_mail.outbox.own_names import to_visible_name
+from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.status_pages import Page, build_unknown_position_error
 from outbox_mail.outbox.status_queries import Outcome, RequestedEntities, restore_entity
 from outbox_mail.testing.sqlite_outbox import StoredRow, parse_time
@@ -128,10 +128,8 @@ def _get_stored_entity(row: Mapping[str, Any]) -> tuple[str, str]:
 def _compute_email_state(row: StoredRow) -> MessageState:
     if row.get("sent_at"):
         return MessageState.SENT
-    if row.get("error_code") == APPLICATION_CANCEL_CODE:
-        return MessageState.CANCELLED
     if row.get("failed_at"):
-        return MessageState.FAILED
+        return derive_state(Status.FAILED, row["error_code"])
     send_at = parse_time(row["send_at"])
     if send_at is not None and send_at > datetime.now(UTC):
         return MessageState.SCHEDULED

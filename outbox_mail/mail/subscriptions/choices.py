@@ -18,10 +18,10 @@ from outbox_mail.outbox.write.statements import run_statements, run_statements_a
 
 _SETTING: Final = "OUTBOX_MAIL_UNSUBSCRIBE_URL"
 
-_LIST_SQL: Final = """
+LIST_SQL: Final = """
     SELECT category FROM email_subscriptions
     WHERE address = %(address)s AND account = %(account)s AND unsubscribed_at IS NOT NULL"""
-_UNSUBSCRIBE_SQL: Final = """
+UNSUBSCRIBE_SQL: Final = """
     INSERT INTO email_subscriptions AS s (address, account, category, unsubscribed_at)
     VALUES (%(address)s, %(account)s, %(category)s, now())
     ON CONFLICT (address, account, category) DO UPDATE SET unsubscribed_at = now() WHERE s.unsubscribed_at IS NULL
@@ -46,14 +46,14 @@ def get_unsubscribed_categories(
     Raises:
         InvalidRequestError: An argument is invalid.
     """
-    return run_statements(handle, _read_categories(_LIST_SQL, _identify(address, account)))
+    return run_statements(handle, _read_categories(LIST_SQL, _identify(address, account)))
 
 
 async def aget_unsubscribed_categories(
     handle: Any, address: str | Recipient, *, account: Account | NoAccount | str | int | UUID | None = None
 ) -> set[str]:
     """Like ``get_unsubscribed_categories``, but for an asynchronous connection or session."""
-    return await run_statements_async(handle, _read_categories(_LIST_SQL, _identify(address, account)))
+    return await run_statements_async(handle, _read_categories(LIST_SQL, _identify(address, account)))
 
 
 def unsubscribe(
@@ -71,7 +71,7 @@ def unsubscribe(
         category: As in ``enqueue()``.
         account: As in ``get_unsubscribed_categories()``.
     """
-    run_statements(handle, _read_categories(_UNSUBSCRIBE_SQL, _identify_subscription(address, category, account)))
+    run_statements(handle, _read_categories(UNSUBSCRIBE_SQL, _identify_subscription(address, category, account)))
 
 
 async def aunsubscribe(
@@ -83,7 +83,7 @@ async def aunsubscribe(
 ) -> None:
     """Like ``unsubscribe``, but for an asynchronous connection or session."""
     key = _identify_subscription(address, category, account)
-    await run_statements_async(handle, _read_categories(_UNSUBSCRIBE_SQL, key))
+    await run_statements_async(handle, _read_categories(UNSUBSCRIBE_SQL, key))
 
 
 def resubscribe(

@@ -1,9 +1,9 @@
 """Checks the recipient's choice when an email with a category is sent, and gives the email a way to unsubscribe."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from outbox_mail.constants import UNSUBSCRIBED_CODE, Priority
 from outbox_mail.errors import ComposeError, DatabaseUnavailableError, DeliveryError, ErrorClass, InvalidRequestError
@@ -17,12 +17,29 @@ _HEADER: Final = "list-unsubscribe"
 _URL_IN_HEADER: Final = re.compile(r"<([^<>]+)>")
 
 
-def check_subscription(database: Database, message: Message, page_url: str) -> str | None:
-    """Return the link for an email that has a category, or None if ``page_url`` is empty.
+class Subscriptions(NamedTuple):
+    """What a worker needs for email that has a category."""
 
-    Raises ``DeliveryError`` if the recipient has unsubscribed.
-    """
-    key = _identify_subscription(message)
+    find: Callable[[Mapping[str, str]], tuple[str, bool]]
+    """Returns the token for an address, account and category, and whether the person has unsubscribed."""
+    page_url: str
+    """The value of ``OUTBOX_MAIL_UNSUBSCRIBE_URL``, which may be empty."""
+
+    def check(self, message: Message) -> str | None:
+        """Return the email's link, or None if it has no category or there is no page.
+
+        Raises ``DeliveryError`` if the recipient has unsubscribed.
+        """
+        if message.category is None:
+            return None
+        token, is_unsubscribed = self.find(_identify_subscription(message))
+        if is_unsubscribed:
+            raise DeliveryError(UNSUBSCRIBED_CODE, f"the recipient has unsubscribed from {message.category}")
+        return f"{self.page_url}{token}" if self.page_url else None
+
+
+def fetch_subscription(database: Database, key: Mapping[str, str]) -> tuple[str, bool]:
+    """Return a subscription's token, which is created if it is new, and whether the person has unsubscribed."""
     try:
         with database.connection() as connection:
             rows = connection.execute(FIND_OR_CREATE_SQL, key).fetchall()
@@ -33,9 +50,7 @@ def check_subscription(database: Database, message: Message, page_url: str) -> s
             "the recipient's choices could not be read. The message will be retried",
             error_class=ErrorClass.UNAVAILABLE,
         ) from None
-    if is_unsubscribed:
-        raise DeliveryError(UNSUBSCRIBED_CODE, f"the recipient has unsubscribed from {message.category}")
-    return f"{page_url}{token}" if page_url else None
+    return token, is_unsubscribed
 
 
 def add_unsubscribe_headers(message: Message, link: str | None, content: RenderedContent | None = None) -> Message:
