@@ -256,7 +256,7 @@ def test_one_command_erases_a_tenant_that_has_left(platform, connection, is_old)
 
 def test_complaint_suppresses_the_address_only_for_its_account(platform, connection, tmp_path):
     def send(name, to=ADA):
-        id_ = enqueue(connection, to=to, subject="Hello", text="Hello", account=name)
+        id_ = enqueue(connection, to=to, subject="Hello", text="Hello", account=name, priority="bulk")
         platform.mail.deliver(id_)
         return get_email_statuses(connection, ids=[id_])[0]
 
@@ -283,7 +283,7 @@ def test_complaint_suppresses_the_address_only_for_its_account(platform, connect
 @pytest.mark.parametrize("erasure", ["erase --everything", f"person {ADA} --erase --owns none"])
 def test_complaint_after_an_erasure_spares_other_accounts(platform, connection, erasure):
     def send(name):
-        id_ = enqueue(connection, to=ADA, subject="Hello", text="Hello", account=Account(name))
+        id_ = enqueue(connection, to=ADA, subject="Hello", text="Hello", account=Account(name), priority="bulk")
         platform.mail.deliver(id_)
         return get_email_statuses(connection, ids=[id_])[0]
 

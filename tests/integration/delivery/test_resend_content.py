@@ -14,7 +14,7 @@ import psycopg
 import pytest
 from psycopg.rows import dict_row
 
-from outbox_mail import enqueue
+from outbox_mail import enqueue, remove_suppression
 from outbox_mail.errors import RefusedError
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.retention import apply_email_retention
@@ -342,6 +342,7 @@ def test_failed_copy_keeps_its_snapshot_until_it_is_requeued(shop: Shop) -> None
     run_clean_up()
     assert reconstruct_content(shop.console, copy, shop.settings).doubt == "This email has not been sent."
     shop.sink.behaviour.replies = {}
+    remove_suppression(shop.connection, "ada@example.com", kind="hard_bounce")
     apply_action(shop.console, REQUEUE, copy, by="ayse", reason="the mailbox exists again")
     shop.deliver(copy)
 

@@ -10,8 +10,11 @@ NAMES = ["OUTBOX_MAIL_SUPPRESSION", "OUTBOX_MAIL_FEEDBACK_EVENTS"]
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_variable_is_ignored_with_a_warning(name: str, caplog: pytest.LogCaptureFixture) -> None:
-    environment._warn_about_unknown_names.cache_clear()
+def test_variable_is_ignored_with_a_warning(
+    name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Each warning is logged once in a process, and other tests expect this one too.
+    monkeypatch.setattr(environment, "_warn_about_unknown_names", environment._warn_about_unknown_names.__wrapped__)
 
     environment.check_setting_names({name: "true"}, Settings.model_fields, {})
 
