@@ -68,7 +68,7 @@ async def _read_body(receive: Receive) -> bytes | None:
     try:
         async with asyncio.timeout(_READ_SECONDS):
             while (message := await receive())["type"] == "http.request":
-                body += message.get("body", b"")
+                body += bytes(message.get("body", b""))
                 if not message.get("more_body") or len(body) > MAX_BODY_BYTES:
                     return body
     except TimeoutError:
