@@ -17,6 +17,7 @@ from outbox_mail.errors import AttachmentError, TemplateError, UsageError
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
 from outbox_mail.mail.attachments.content import LoadedAttachment
 from outbox_mail.mail.attachments.deserialize import parse_attachment_refs
+from outbox_mail.mail.categories import get_sample_link
 from outbox_mail.mail.compose import compose
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.compose.dkim import DkimKeyRing
@@ -25,7 +26,6 @@ from outbox_mail.mail.message import SENT_FROM_KEY, SENT_MESSAGE_ID_KEY, Message
 from outbox_mail.mail.parameter_types.restore import restore_parameters
 from outbox_mail.mail.providers.base import ComposedEmail
 from outbox_mail.mail.secrets.stored_parameters import SECRETS, get_secret_names
-from outbox_mail.mail.subscriptions.categories import get_sample_link
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.data.parameters import ParameterSpec
 from outbox_mail.mail.templates.data.traits import apply_traits

@@ -10,6 +10,7 @@ from typing import Any
 from outbox_mail.constants import PRERENDERED_NAMES
 from outbox_mail.dev.inbox.messages import ReceivedEmail
 from outbox_mail.mail.attachments.content import LoadedAttachment
+from outbox_mail.mail.categories import get_sample_link
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.compose.prerendered import parse_prerendered_content
 from outbox_mail.mail.message import Message
@@ -17,7 +18,6 @@ from outbox_mail.mail.parameter_types.restore import restore_parameters
 from outbox_mail.mail.providers.email_parts import AttachedFile, extract_bodies_and_attachments
 from outbox_mail.mail.secrets.keys import load_producer_keys
 from outbox_mail.mail.secrets.stored_parameters import decrypt_parameter_types, decrypt_parameters, get_secret_names
-from outbox_mail.mail.subscriptions.categories import get_sample_link
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.names import PLAIN
 from outbox_mail.mail.templates.plain import build_plain_content

@@ -3,12 +3,12 @@
 from collections.abc import Mapping
 from typing import Any
 
+from outbox_mail.mail.categories import require_one_recipient
 from outbox_mail.mail.mailings import assign_lane
 from outbox_mail.mail.prerendered.addresses import convert_address
 from outbox_mail.mail.request import build_email_option_columns
 from outbox_mail.mail.secrets.keys import load_producer_keys
 from outbox_mail.mail.secrets.stored_parameters import encrypt_parameters
-from outbox_mail.mail.subscriptions.categories import require_one_recipient
 from outbox_mail.mail.templates.names import PRERENDERED_READABLE
 from outbox_mail.outbox.write.table_spec import Row
 from outbox_mail.outbox.write.text_encoding import encode_array, encode_json

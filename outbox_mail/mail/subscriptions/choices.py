@@ -9,7 +9,7 @@ from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.config.unsubscribe_url import normalize_unsubscribe_url
 from outbox_mail.errors import ConfigurationError, InvalidRequestError
 from outbox_mail.mail.addresses.recipient import Recipient
-from outbox_mail.mail.subscriptions.categories import validate_category
+from outbox_mail.mail.categories import validate_category
 from outbox_mail.mail.subscriptions.links import FIND_OR_CREATE_SQL, identify_recipient
 from outbox_mail.outbox.own_names import Account, validate_optional_account
 from outbox_mail.outbox.write.current_account import NoAccount, resolve_selected_account

@@ -7,9 +7,9 @@ from typing import Final, NamedTuple
 
 from outbox_mail.constants import UNSUBSCRIBED_CODE, Priority
 from outbox_mail.errors import ComposeError, DatabaseUnavailableError, DeliveryError, ErrorClass, InvalidRequestError
+from outbox_mail.mail.categories import require_one_recipient, validate_category
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.message import Message
-from outbox_mail.mail.subscriptions.categories import require_one_recipient, validate_category
 from outbox_mail.mail.subscriptions.links import FIND_OR_CREATE_SQL, identify_recipient
 from outbox_mail.outbox.db.pool import Database
 

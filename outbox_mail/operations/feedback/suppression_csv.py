@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, TextIO
 
 from outbox_mail.errors import InvalidRequestError, UsageError
 from outbox_mail.mail.addresses import MailboxError
-from outbox_mail.mail.subscriptions.categories import validate_category
+from outbox_mail.mail.categories import validate_category
 from outbox_mail.mail.suppressions import Suppression, SuppressionKind
 from outbox_mail.operations.feedback.address_search import parse_suppression_address
 from outbox_mail.operations.feedback.suppression_rows import (

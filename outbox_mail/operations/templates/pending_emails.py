@@ -13,6 +13,7 @@ from psycopg import Connection
 from psycopg.rows import dict_row
 
 from outbox_mail.errors import DeliveryError
+from outbox_mail.mail.categories import get_sample_link
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.parameter_types.restore import restore_parameters
 from outbox_mail.mail.secrets.keys import SETTING, KeyRing
@@ -22,7 +23,6 @@ from outbox_mail.mail.secrets.stored_parameters import (
     decrypt_parameters,
     get_secret_names,
 )
-from outbox_mail.mail.subscriptions.categories import get_sample_link
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.names import RESERVED_NAMES
 from outbox_mail.outbox.status import Status
