@@ -369,7 +369,8 @@ def refuse_recipients(site: Installation, *, number: int = 12, account: str | No
     server = site.own_smtp if account in TENANTS else site.smtp
     for reader in range(number):
         recipient = f"employee{reader}@example.com"
-        server.behaviour.replies[recipient] = b"550 5.1.1 no such user here\r\n"
+        # An unknown mailbox would also be suppressed, and count as a hard bounce.
+        server.behaviour.replies[recipient] = b"550 5.2.1 this mailbox accepts no email at present\r\n"
         site.enqueue(to=recipient, account=account)
     site.send_other_traffic()
 
