@@ -16,6 +16,7 @@ NAMES = (
     "emit",
     "enqueue",
     "events",
+    "history",
     "idle",
     "isolation",
     "latency",

@@ -62,7 +62,6 @@ from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.db.read_only import READ_ONLY, is_database_read_only, is_read_only_error
 from outbox_mail.outbox.db.timeouts import set_transaction_parameters
 from outbox_mail.outbox.message_state import MessageState
-from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.write.statements import run_statements
 
 RETRY_AFTER_SECONDS: Final = 5
@@ -293,6 +292,6 @@ def _fetch_status_fields(
         fields.update(subject=status.subject, recipients=build_recipient_summaries(status))
         if row["account"] and state is MessageState.HELD:
             fields.update(error_code=status.error_code, error_message=status.error)
-        if row["sent_at"] is None and state.status is Status.SENT:
+        if state is MessageState.PARTLY_SENT and row["sent_at"] is None:
             fields.update(sent_at=status.sent_at)
     return fields

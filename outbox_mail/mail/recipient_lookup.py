@@ -17,7 +17,7 @@ from outbox_mail.outbox.status_pages import (
 from outbox_mail.outbox.status_queries import select_json_rows
 from outbox_mail.outbox.write.drivers import CopyStatement, Rows, Statement
 
-_WINDOW_SIZE: Final = 500
+_WINDOW_SIZE: Final = 1000
 _COLUMNS: Final = """m.id, m.created_at, m.failed_at, m.error_code, m.entity_type, m.entity_id, m.template, m.tags,
     m.idempotency_key, m.account, m."to", m.cc, m.bcc"""
 # These limits remove no row. They lower the estimated cost, which would otherwise trigger JIT compilation.
@@ -25,9 +25,16 @@ _NO_LIMIT: Final = "LIMIT (SELECT NULL::bigint)"
 _ADDRESSES: Final = f"""SELECT {build_address_sql("spelling")} AS address
     FROM unnest((SELECT %(recipients)s::text[])) spelling {_NO_LIMIT}"""
 
-HAS_RECIPIENT_SQL: Final = f"""EXISTS (SELECT FROM unnest(m."to", m.cc, m.bcc) r (in_to, in_cc, in_bcc)
-    WHERE ARRAY[{", ".join(build_address_sql(f"r.in_{name}") for name in ("to", "cc", "bcc"))}] && ARRAY({_ADDRESSES})
-    OFFSET 0)"""
+
+def _build_matches_any_sql(*mailboxes: str) -> str:
+    return f"ARRAY[{', '.join(map(build_address_sql, mailboxes))}] && ARRAY({_ADDRESSES})"
+
+
+# Most emails take the first branch, which is several times faster.
+HAS_RECIPIENT_SQL: Final = f"""CASE WHEN greatest(cardinality(m."to"), cardinality(m.cc), cardinality(m.bcc)) = 1
+    THEN {_build_matches_any_sql('m."to"[1]', "m.cc[1]", "m.bcc[1]")}
+    ELSE EXISTS (SELECT FROM unnest(m."to", m.cc, m.bcc) r (in_to, in_cc, in_bcc)
+        WHERE {_build_matches_any_sql("r.in_to", "r.in_cc", "r.in_bcc")} OFFSET 0) END"""
 """The condition that the email ``m`` has the address. It uses no index."""
 
 

@@ -151,6 +151,6 @@ def read_email_outcomes(row: Mapping[str, Any]) -> tuple[Outcome, tuple[Recipien
     recipients = list_recipient_statuses(row, outcome, feedback)
     if problem := find_worst_problem(feedback):
         outcome = describe_problem(problem)
-    elif outcome.state is MessageState.PARTLY_SENT and has_missed_only_copies(row):
+    elif outcome.state is MessageState.PARTLY_SENT and row["status"] == Status.SENT and has_missed_only_copies(row):
         outcome = Outcome(MessageState.SENT)
     return outcome, recipients

@@ -285,7 +285,7 @@ class MessageFilter:
                 f"({IS_PARTLY_SENT_SQL} OR {is_dismissed} AND {HAS_ACCEPTED_RECIPIENT})",
                 {"dismissed": list(DISMISSED_CODES)},
             )
-            yield f"NOT {HAS_REACHED_ALL_TO_SQL}", {}
+            yield f"(m.status = 'FAILED' OR NOT {HAS_REACHED_ALL_TO_SQL})", {}
         if self.feedback:
             yield from self._build_feedback_conditions(FeedbackGroup(self.feedback))
         if self.tag is not None:

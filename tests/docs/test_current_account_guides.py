@@ -149,3 +149,13 @@ def test_adopting_the_function_sends_no_email_twice_and_cancels_earlier_ones(con
     assert accounts == [(sent, None), (old, None), (new, "acme"), (moved, "acme")]
     # This is the duplicate that the guide's steps prevent.
     assert enqueue(connection, **receipt) != sent
+
+
+def test_persons_log_shows_subjects_and_hides_the_bcc(connection):
+    list_persons_email = run_snippet("check-delivery-status.md", "person-log")["list_persons_email"]
+    for name in ("ada", "bob"):
+        enqueue(connection, to=f"{name}@example.com", bcc="archive@example.com", subject="Invoice", text="Hello")
+
+    assert list_persons_email(connection, "Ada@example.com") == [
+        {"subject": "Invoice", "state": "waiting", "to": {"ada@example.com": "waiting"}}
+    ]

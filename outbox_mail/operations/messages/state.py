@@ -51,7 +51,7 @@ def read_message_states(
         )
         for id_, row in by_id.items()
     }
-    partly_sent = [id_ for id_, state in states.items() if state is MessageState.PARTLY_SENT]
+    partly_sent = [id_ for id_ in sent if states[id_] is MessageState.PARTLY_SENT]
     if outbox.has_multiple_recipients:
         # Select JSON as text, because Django configures the two drivers to decode it differently.
         for row in _read_messages(cursor, outbox, partly_sent, 'm."to", m.cc, m.bcc, m.outcomes::text'):

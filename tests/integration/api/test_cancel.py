@@ -294,3 +294,33 @@ def test_routes_that_need_a_newer_schema_ask_for_the_migration(
 
         assert api("GET", f"/messages/{id_}").status == 200
         assert post_cancel(api, id=id_).status == 200
+
+
+def test_recipient_selects_the_tokens_emails(api: ApiClient, api_connection: Connection, key: str) -> None:
+    address = f"{key}@example.com"
+    enqueue(api_connection, to=address, template="HELLO")
+    own = api.post_email(to=address).json["id"]
+    copied = api.post_email(to="ada@example.com", cc=address).json["id"]
+
+    listed = api("GET", f"/messages?recipient={address.upper()}").json["messages"]
+
+    assert [message["id"] for message in listed] == [copied, own]
+    assert listed[1]["recipients"] == [{"address": address, "kind": "to", "state": "waiting"}]
+    assert post_cancel(api, recipient=address).json == {"cancelled": [own], "too_late": []}
+
+
+def test_refused_copy_is_shown_only_as_a_recipient(api: ApiClient, api_connection: Connection) -> None:
+    id_ = api.post_email(to="ada@example.com", bcc="archive@example.com").json["id"]
+    api_connection.execute(
+        """UPDATE email_messages SET status = 'SENT', sent_at = now(), error_code = 'some_recipients_refused',
+            error_message = 'archive@example.com: 550', subject = 'Invoice 7',
+            outcomes = '{"ada@example.com": {"state": "accepted"}, "archive@example.com": {"state": "refused"}}'
+        WHERE id = %s""",
+        [id_],
+    )
+
+    message = api("GET", f"/messages/{id_}").json
+
+    assert (message["state"], message["subject"]) == ("sent", "Invoice 7")
+    assert "error_code" not in message
+    assert [each["state"] for each in message["recipients"]] == ["sent", "failed"]

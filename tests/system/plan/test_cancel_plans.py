@@ -16,6 +16,7 @@ READ_ROWS = """
 SELECTORS = [
     {"idempotency_key": "reminder-7"},
     {"entity": ("appointment", 7)},
+    {"recipient": "ada@example.com"},
     {"entity": ("appointment", 7), "template": "T"},
     {"entity": ("appointment", 7), "idempotency_key": "reminder-7"},
 ]
@@ -25,7 +26,7 @@ def count_rows_read(connection: Connection, selector: dict[str, Any] | None) -> 
     """Cancel a new email with the selector, or else by its id."""
     with connection.transaction(force_rollback=True):
         id_ = enqueue(
-            connection, to="a@example.com", template="T", entity=("appointment", 7), idempotency_key="reminder-7"
+            connection, to="ada@example.com", template="T", entity=("appointment", 7), idempotency_key="reminder-7"
         )
         [(before,)] = connection.execute(READ_ROWS)
         assert cancel(connection, **selector or {"id": id_}).cancelled == [id_]

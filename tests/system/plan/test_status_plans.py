@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from dataclasses import replace
+from datetime import timedelta
 from typing import Any
 
 import psycopg
@@ -16,6 +17,7 @@ from outbox_mail.mail.statuses import build_email_status_query, fetch_email_stat
 from outbox_mail.outbox.connection_errors import MAX_RECENT_MESSAGES, read_connection_errors
 from outbox_mail.outbox.write import drivers
 from outbox_mail.outbox.write.statements import run_statements
+from tests.support.emails import insert_email
 from tests.support.event_routes import configure
 
 EXECUTE = drivers._execute
@@ -156,3 +158,16 @@ def test_error_details_read_only_the_masked_deliveries(populated_db, plans) -> N
     assert {event.error_detail for event in events} == {"no tea"}
     assert count_rows_read(plan) == len(PAGE)
     assert plan["Total Cost"] < JIT_ABOVE_COST / 2
+
+
+def test_recipient_lookups_read_few_rows_for_a_person_and_for_an_archive(populated_db, plans, monkeypatch) -> None:
+    monkeypatch.setattr("outbox_mail.mail.recipient_lookup._WINDOW_SIZE", 20)
+    for status in ("PENDING", "SENT"):
+        insert_email(populated_db, status, to=["ada@example.com"], created_at=timedelta(days=-1))
+
+    assert len(get_email_statuses(populated_db, recipient="ada@example.com")) == 2
+    assert len(get_email_statuses(populated_db, recipient="ada@example.com", limit=5)) == 2
+    assert len(get_email_statuses(populated_db, recipient="a@example.com", limit=5)) == 5
+
+    assert max(count_rows_read(plan) for plan in plans) < 100
+    assert max(plan["Total Cost"] for plan in plans) < JIT_ABOVE_COST / 2
