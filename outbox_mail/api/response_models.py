@@ -9,8 +9,8 @@ from uuid import UUID
 from pydantic import AfterValidator, BaseModel, Field
 
 from outbox_mail.constants import ORDERING_HOLD_ID
+from outbox_mail.mail.addresses.normalize import normalize_recipient
 from outbox_mail.mail.addresses.parse import parse_mailbox
-from outbox_mail.mail.feedback.model import normalize_recipient
 from outbox_mail.mail.statuses import EmailStatus
 from outbox_mail.outbox.accounts import get_hold_account
 from outbox_mail.outbox.message_state import MessageState

@@ -5,11 +5,12 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from outbox_mail.constants import PARTLY_SENT_CODE
+from outbox_mail.mail.addresses.normalize import normalize_recipient
 from outbox_mail.outbox.message_state import MessageState, derive_state
 from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.status_queries import Outcome
 lazy from outbox_mail.mail.copied_recipients import read_outcomes
-lazy from outbox_mail.mail.feedback.model import FeedbackKind, normalize_recipient
+lazy from outbox_mail.mail.feedback.model import FeedbackKind
 lazy from outbox_mail.mail.feedback.recipient_states import RecipientState
 
 

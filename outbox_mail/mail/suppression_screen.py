@@ -15,8 +15,9 @@ from outbox_mail.errors import (
     FailureScope,
     get_error_class_name,
 )
+from outbox_mail.mail.addresses.normalize import normalize_recipient
 from outbox_mail.mail.feedback.classifier import classify_bounce, find_status_code
-from outbox_mail.mail.feedback.model import Feedback, FeedbackKind, normalize_recipient
+from outbox_mail.mail.feedback.model import Feedback, FeedbackKind
 from outbox_mail.mail.message import Message
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import ComposedEmail, RecipientOutcome, RecipientState, SendResult

@@ -11,10 +11,10 @@ from uuid import UUID, uuid4
 
 from outbox_mail.constants import APPLICATION_CANCEL_CODE
 from outbox_mail.events.shared_entity_check import list_own_related_entities, refuse_shared_entities
+from outbox_mail.mail.addresses.normalize import normalize_recipient
 from outbox_mail.mail.cancel_function import CANCEL_REASON
 from outbox_mail.mail.cancellation import CancelResult, EmailSelector
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
-from outbox_mail.mail.feedback.model import normalize_recipient
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.outbox.message_state import append_original_error
 from outbox_mail.outbox.own_names import to_stored_name, to_visible_name

@@ -6,7 +6,7 @@ from typing import Any
 from uuid import UUID
 
 from outbox_mail.events.statuses import EventStatus, EventStatusQuery
-from outbox_mail.mail.feedback.model import normalize_recipient
+from outbox_mail.mail.addresses.normalize import normalize_recipient
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.recipient_statuses import list_recipient_statuses
 from outbox_mail.mail.statuses import EmailStatus, EmailStatusQuery

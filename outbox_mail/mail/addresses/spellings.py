@@ -2,10 +2,10 @@
 
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.mail.addresses.canonical import canonicalize_mailbox
+from outbox_mail.mail.addresses.normalize import normalize_recipient
 from outbox_mail.mail.addresses.parse import parse_mailbox
 from outbox_mail.outbox.write.lazy_strings import convert_to_string, is_string_like
 from outbox_mail.outbox.write.text_encoding import replace_unstorable_characters
-lazy from outbox_mail.mail.feedback.model import normalize_recipient
 
 
 def list_spellings(field: str, value: object) -> list[str]:

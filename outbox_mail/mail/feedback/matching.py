@@ -8,7 +8,7 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import dict_row, tuple_row
 
-from outbox_mail.mail.feedback.model import normalize_recipient
+from outbox_mail.mail.addresses.normalize import normalize_recipient
 from outbox_mail.mail.feedback.references import EMAILS_SQL, EmailReference, read_email_references
 from outbox_mail.mail.search.indexer import RECENTLY_SENT_SQL
 from outbox_mail.mail.search.terms import PROVIDER_ID_SQL, build_provider_id_tsquery

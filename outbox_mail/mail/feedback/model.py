@@ -1,14 +1,10 @@
 """The provider-independent form of a delivery notification, and the rule that combines several of them."""
 
 from collections.abc import Iterable
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
-from unicodedata import normalize
 from uuid import UUID
-
-import idna
 
 
 class FeedbackKind(StrEnum):
@@ -75,19 +71,3 @@ class Feedback:
 def combine_kinds(kinds: Iterable[FeedbackKind]) -> FeedbackKind | None:
     """Return a recipient's delivery state, which does not depend on the order or repetition of notifications."""
     return max(kinds, key=list(FeedbackKind).index, default=None)
-
-
-def normalize_recipient(address: str) -> str:
-    """Return the form in which feedback and suppressions store an address: lowercase, with an ASCII domain.
-
-    A display name is removed. An invalid address is not rejected, because providers also report on those.
-    """
-    address = address.strip()
-    if address.endswith(">"):
-        address = address[:-1].rpartition("<")[2].strip()
-    if address.isascii():
-        return address.lower()
-    local, separator, domain = normalize("NFC", address).rpartition("@")
-    with suppress(UnicodeError):
-        domain = idna.encode(domain, uts46=True).decode() if separator else domain
-    return f"{local}{separator}{domain}".lower()

@@ -4,7 +4,8 @@ import re
 from itertools import islice, pairwise
 from typing import Final
 
-from outbox_mail.mail.feedback.model import FeedbackKind, normalize_recipient
+from outbox_mail.mail.addresses.normalize import normalize_recipient
+from outbox_mail.mail.feedback.model import FeedbackKind
 
 _MAX_ADDRESSES: Final = 1000
 _MAX_EXCERPT_CHARS: Final = 1000

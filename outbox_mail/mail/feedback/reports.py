@@ -18,9 +18,10 @@ from uuid import UUID
 
 from outbox_mail.constants import OUTBOX_ID_HEADER
 from outbox_mail.errors import OutboxMailError
+from outbox_mail.mail.addresses.normalize import normalize_recipient
 from outbox_mail.mail.feedback import notices
 from outbox_mail.mail.feedback.classifier import classify_bounce, find_status_code, is_rejected_after_data
-from outbox_mail.mail.feedback.model import Feedback, FeedbackKind, normalize_recipient
+from outbox_mail.mail.feedback.model import Feedback, FeedbackKind
 
 MAX_REPORT_BYTES: Final = 64 * 1024 * 1024
 """The size limit for a report, which may contain the whole original email."""

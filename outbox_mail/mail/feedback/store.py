@@ -11,13 +11,14 @@ from uuid import UUID
 
 from psycopg import Connection
 
+from outbox_mail.mail.addresses.normalize import normalize_recipient
 from outbox_mail.mail.feedback.matching import (
     fetch_copied_recipients,
     fetch_email_references,
     find_emails_by_header,
     find_emails_by_provider_id,
 )
-from outbox_mail.mail.feedback.model import Feedback, FeedbackKind, normalize_recipient
+from outbox_mail.mail.feedback.model import Feedback, FeedbackKind
 from outbox_mail.mail.feedback.references import EmailReference
 from outbox_mail.mail.feedback.secrecy import find_emails_without_secrets
 from outbox_mail.mail.search.terms import normalize_provider_id

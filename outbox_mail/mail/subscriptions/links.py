@@ -2,8 +2,8 @@
 
 from typing import Final
 
+from outbox_mail.mail.addresses.normalize import normalize_recipient
 from outbox_mail.text import make_printable
-lazy from outbox_mail.mail.feedback.model import normalize_recipient
 lazy from outbox_mail.mail.prerendered.addresses import convert_address
 
 _MAX_ADDRESS_CHARS: Final = 320

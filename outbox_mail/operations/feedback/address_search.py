@@ -7,7 +7,7 @@ from unicodedata import normalize
 import idna
 
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
-from outbox_mail.mail.feedback.model import normalize_recipient
+from outbox_mail.mail.addresses.normalize import normalize_recipient
 from outbox_mail.outbox.records import sanitize_error_text
 
 _PUNYCODE_PREFIX: Final = "xn--"

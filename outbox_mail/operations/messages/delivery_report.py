@@ -5,8 +5,9 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
+from outbox_mail.mail.addresses.normalize import normalize_recipient
 from outbox_mail.mail.feedback import recipient_states
-from outbox_mail.mail.feedback.model import FeedbackKind, normalize_recipient
+from outbox_mail.mail.feedback.model import FeedbackKind
 from outbox_mail.operations.feedback import delivery_state
 from outbox_mail.outbox.deliver.provider import RecipientState
 from outbox_mail.outbox.message_state import MessageState, derive_state

@@ -19,11 +19,12 @@ from outbox_mail.errors import (
     UsageError,
 )
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
+from outbox_mail.mail.addresses.normalize import normalize_recipient
 from outbox_mail.mail.attachments.database_store import DatabaseStore
 from outbox_mail.mail.attachments.stores import AttachmentStores
 from outbox_mail.mail.copies import build_copy_key
 from outbox_mail.mail.enqueue import EMAIL_MESSAGES
-from outbox_mail.mail.feedback.model import FeedbackKind, normalize_recipient
+from outbox_mail.mail.feedback.model import FeedbackKind
 from outbox_mail.mail.message import is_erased_mailbox
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.secrets.keys import SETTING, UnknownKeyError, parse_encryption_keys

@@ -15,7 +15,7 @@ from urllib.parse import unquote
 import idna
 
 from outbox_mail.errors import UsageError
-from outbox_mail.mail.feedback.model import normalize_recipient
+from outbox_mail.mail.addresses.normalize import normalize_recipient
 from outbox_mail.mail.search.terms import list_address_variants
 from outbox_mail.operations.privacy.encoded_parts import edit_decoded_text
 

@@ -6,7 +6,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from outbox_mail.mail.feedback.model import normalize_recipient
+from outbox_mail.mail.addresses.normalize import normalize_recipient
 from outbox_mail.mail.feedback.references import BELONGS_TO_EMAILS_SQL, EmailReference
 from outbox_mail.operations.privacy.account_rows import build_belongs_to_account_sql
 from outbox_mail.operations.row_loading import open_dict_cursor

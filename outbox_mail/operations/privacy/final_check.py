@@ -22,7 +22,7 @@ import idna
 from psycopg import Connection
 from psycopg.rows import tuple_row
 
-from outbox_mail.mail.feedback.model import normalize_recipient
+from outbox_mail.mail.addresses.normalize import normalize_recipient
 from outbox_mail.operations.privacy.account_rows import build_belongs_to_account_sql
 from outbox_mail.operations.schema.grants import list_granted_tables
 from outbox_mail.outbox.db.connections import extend_timeout

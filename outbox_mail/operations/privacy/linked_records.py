@@ -8,7 +8,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from outbox_mail.constants import ERASED_ADDRESS_SUFFIX
-from outbox_mail.mail.feedback.model import normalize_recipient
+from outbox_mail.mail.addresses.normalize import normalize_recipient
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.search.terms import list_address_variants
 from outbox_mail.operations.privacy.account_rows import build_belongs_to_account_sql

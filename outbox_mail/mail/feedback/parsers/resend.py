@@ -3,8 +3,9 @@
 import re
 from typing import Final
 
+from outbox_mail.mail.addresses.normalize import normalize_recipient
 from outbox_mail.mail.feedback.classifier import BounceLabel, find_status_code
-from outbox_mail.mail.feedback.model import Feedback, FeedbackKind, normalize_recipient
+from outbox_mail.mail.feedback.model import Feedback, FeedbackKind
 from outbox_mail.mail.feedback.parsers import fields, ses
 
 _KINDS: Final[dict[str, FeedbackKind | BounceLabel]] = {
