@@ -59,11 +59,11 @@ DO $grants$
 BEGIN
 
 IF to_regclass('outbox_alembic_version') IS NOT NULL THEN
-    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num < '0027') THEN
-        RAISE 'These privileges are for revision 0027 of the outbox. Run outbox-mail migrate first.';
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num < '0029') THEN
+        RAISE 'These privileges are for revision 0029 of the outbox. Run outbox-mail migrate first.';
     END IF;
     -- After a rollback, keep the privileges on the newer schema. The statements below would revoke some.
-    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0027')
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0029')
         AND has_table_privilege('outbox_worker', 'email_messages', 'SELECT') THEN
         RAISE NOTICE 'A newer release has migrated the outbox, so the privileges of the roles were left as they are.';
         RETURN;
@@ -72,7 +72,7 @@ END IF;
 
 REVOKE ALL ON email_attempts, email_feedback, email_files_to_remove, email_messages, email_messages_archive,
     email_outbox_files, email_search, email_search_progress, email_sent_template_files, email_sent_templates,
-    email_suppressions, email_template_activations, email_template_files, email_template_retention,
+    email_subscriptions, email_suppressions, email_template_activations, email_template_files, email_template_retention,
     email_template_versions, outbox_alembic_version, outbox_event_attempts, outbox_event_deliveries,
     outbox_event_deliveries_archive, outbox_event_entities, outbox_event_holds, outbox_event_remote_ids,
     outbox_event_routes, outbox_events, outbox_holds, outbox_inbox, outbox_journal, outbox_minutes, outbox_oauth_tokens,
@@ -87,9 +87,10 @@ REVOKE ALL ON SEQUENCE outbox_turns_seq_seq, email_attempts_id_seq, email_templa
 -- outbox_producer cannot read parameters or event data, or change messages except by cancelling emails.
 GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, ordering_key, idempotency_key,
     trace_context, "to", cc, bcc, template, parameters, parameter_types, schema_version, attachments, locale, sender,
-    reply_to, headers, account, is_mailing, due_at, ordering_seq) ON email_messages TO outbox_producer;
+    reply_to, headers, account, is_mailing, subject, category, due_at, ordering_seq) ON email_messages TO
+    outbox_producer;
 GRANT INSERT (id, content) ON email_outbox_files TO outbox_producer;
-GRANT SELECT (id, idempotency_key, template, "to", cc, bcc) ON email_messages TO outbox_producer;
+GRANT SELECT (id, idempotency_key, template, category, "to", cc, bcc) ON email_messages TO outbox_producer;
 GRANT INSERT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
     related_entities, required_entities, replaced_types, retried_types, account, data) ON outbox_events TO
     outbox_producer;
@@ -97,10 +98,11 @@ GRANT SELECT (id, idempotency_key, type, entity_type, entity_id, account) ON out
 GRANT SELECT, INSERT, UPDATE ON outbox_event_entities TO outbox_producer;
 GRANT SELECT ON outbox_relay_state TO outbox_producer;
 GRANT USAGE ON SEQUENCE outbox_turns_seq_seq TO outbox_producer;
-GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_inbox TO outbox_producer;
+GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_inbox, email_suppressions TO outbox_producer;
+GRANT SELECT, INSERT, UPDATE ON email_subscriptions TO outbox_producer;
 GRANT SELECT (id, priority, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code,
-    error_message, hold_id, ordering_key, tags, account, created_at, send_at, provider_message_id) ON email_messages TO
-    outbox_producer;
+    error_message, hold_id, ordering_key, tags, account, created_at, send_at, provider_message_id, subject) ON
+    email_messages TO outbox_producer;
 GRANT SELECT (outcomes) ON email_messages TO outbox_producer;
 GRANT SELECT (message_id, error_code, failed_at) ON email_attempts TO outbox_producer;
 GRANT SELECT (provider) ON email_messages, outbox_event_deliveries TO outbox_producer;
@@ -126,19 +128,20 @@ GRANT SELECT (created_at) ON outbox_event_deliveries TO outbox_producer;
 -- outbox_api cannot read parameters or event data, or change messages except by cancelling emails.
 GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, ordering_key, idempotency_key,
     trace_context, "to", cc, bcc, template, parameters, parameter_types, schema_version, attachments, locale, sender,
-    reply_to, headers, account, is_mailing, due_at, ordering_seq) ON email_messages TO outbox_api;
+    reply_to, headers, account, is_mailing, subject, category, due_at, ordering_seq) ON email_messages TO outbox_api;
 GRANT INSERT (id, content) ON email_outbox_files TO outbox_api;
-GRANT SELECT (id, idempotency_key, template, "to", cc, bcc) ON email_messages TO outbox_api;
+GRANT SELECT (id, idempotency_key, template, category, "to", cc, bcc) ON email_messages TO outbox_api;
 GRANT INSERT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
     related_entities, required_entities, replaced_types, retried_types, account, data) ON outbox_events TO outbox_api;
 GRANT SELECT (id, idempotency_key, type, entity_type, entity_id, account) ON outbox_events TO outbox_api;
 GRANT SELECT, INSERT, UPDATE ON outbox_event_entities TO outbox_api;
 GRANT SELECT ON outbox_relay_state TO outbox_api;
 GRANT USAGE ON SEQUENCE outbox_turns_seq_seq TO outbox_api;
-GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_inbox TO outbox_api;
+GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_inbox, email_suppressions TO outbox_api;
+GRANT SELECT, INSERT, UPDATE ON email_subscriptions TO outbox_api;
 GRANT SELECT (id, priority, entity_type, entity_id, status, due_at, sent_at, failed_at, attempt_count, error_code,
-    error_message, hold_id, ordering_key, tags, account, created_at, send_at, provider_message_id) ON email_messages TO
-    outbox_api;
+    error_message, hold_id, ordering_key, tags, account, created_at, send_at, provider_message_id, subject) ON
+    email_messages TO outbox_api;
 GRANT SELECT (outcomes) ON email_messages TO outbox_api;
 GRANT SELECT (message_id, error_code, failed_at) ON email_attempts TO outbox_api;
 GRANT SELECT (provider) ON email_messages, outbox_event_deliveries TO outbox_api;
@@ -158,13 +161,13 @@ GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, stale) ON out
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version,
-    is_mailing, "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key,
-    error_message, provider_message_id, outcomes) ON email_messages TO outbox_api;
+    is_mailing, category, "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id,
+    idempotency_key, error_message, provider_message_id, outcomes) ON email_messages TO outbox_api;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version,
-    is_mailing, "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key,
-    error_message, provider_message_id, outcomes, archived_at) ON email_messages_archive TO outbox_api;
+    is_mailing, category, "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id,
+    idempotency_key, error_message, provider_message_id, outcomes, archived_at) ON email_messages_archive TO outbox_api;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, event_id, destination, type,
@@ -186,6 +189,7 @@ GRANT SELECT (channel, provider, has_own_url) ON outbox_provider_records TO outb
 GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, id, first_seq, assigned_seq, assigned_at, url_hash,
     stale, revision) ON outbox_event_remote_ids TO outbox_api;
 GRANT SELECT ON email_feedback, email_suppressions TO outbox_api;
+GRANT SELECT (address, account, category, unsubscribed_at, created_at) ON email_subscriptions TO outbox_api;
 GRANT SELECT, INSERT ON email_feedback TO outbox_api;
 GRANT SELECT, INSERT, UPDATE ON email_suppressions TO outbox_api;
 GRANT SELECT ON email_template_versions, email_template_files, email_template_activations TO outbox_api;
@@ -194,7 +198,7 @@ GRANT SELECT ON email_template_versions, email_template_files, email_template_ac
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version,
-    is_mailing) ON email_messages TO outbox_relay;
+    is_mailing, category) ON email_messages TO outbox_relay;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, event_id, destination, type,
@@ -237,6 +241,7 @@ GRANT UPDATE (status, due_at, expires_at, published_at, locked_at, sent_at, fail
     refund_claim, provider_message_id, outcomes, blocks, history, unsent_claims, lease_seconds) ON
     outbox_event_deliveries TO outbox_worker;
 GRANT UPDATE (parameters, parameter_types) ON email_messages TO outbox_worker;
+GRANT UPDATE (subject) ON email_messages TO outbox_worker;
 GRANT UPDATE (idempotency_key) ON email_messages TO outbox_worker;
 GRANT UPDATE (routed_at) ON outbox_events TO outbox_worker;
 GRANT SELECT, INSERT ON email_attempts, outbox_event_attempts, outbox_event_routes TO outbox_worker;
@@ -254,6 +259,7 @@ GRANT SELECT ON email_template_versions, email_template_files, email_template_ac
 GRANT SELECT, INSERT ON email_feedback TO outbox_worker;
 GRANT SELECT, INSERT, UPDATE ON email_suppressions TO outbox_worker;
 GRANT DELETE ON email_feedback TO outbox_worker;
+GRANT SELECT, INSERT ON email_subscriptions TO outbox_worker;
 GRANT INSERT (id, type, version, entity_type, entity_id, seq, priority, occurred_at, idempotency_key, trace_context,
     related_entities, required_entities, replaced_types, retried_types, account, data) ON outbox_events TO
     outbox_worker;
@@ -304,10 +310,11 @@ GRANT SELECT, INSERT, UPDATE, DELETE ON email_files_to_remove TO outbox_console;
 GRANT SELECT ON email_outbox_files TO outbox_console;
 GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, ordering_key, idempotency_key,
     trace_context, "to", cc, bcc, template, parameters, parameter_types, schema_version, attachments, locale, sender,
-    reply_to, headers, account, is_mailing, due_at, ordering_seq) ON email_messages TO outbox_console;
+    reply_to, headers, account, is_mailing, subject, category, due_at, ordering_seq) ON email_messages TO
+    outbox_console;
 GRANT USAGE ON SEQUENCE outbox_turns_seq_seq TO outbox_console;
 GRANT UPDATE ("to", cc, bcc, sender, reply_to, headers, parameters, attachments, tags, idempotency_key, entity_type,
-    entity_id, ordering_key, trace_context, parameter_types) ON email_messages, email_messages_archive TO
+    entity_id, ordering_key, trace_context, parameter_types, subject) ON email_messages, email_messages_archive TO
     outbox_console;
 GRANT UPDATE (error_message, outcomes, provider_message_id) ON email_messages_archive TO outbox_console;
 GRANT UPDATE (error_message) ON email_attempts, outbox_event_attempts TO outbox_console;
@@ -323,19 +330,20 @@ GRANT SELECT ON email_template_versions, email_template_files, email_template_ac
     email_sent_template_files, outbox_minutes, outbox_processes, outbox_relay_state, outbox_alembic_version TO
     outbox_console;
 GRANT INSERT ON email_template_activations TO outbox_console;
-GRANT SELECT, INSERT, UPDATE, DELETE ON email_feedback, email_suppressions TO outbox_console;
+GRANT SELECT, INSERT, UPDATE, DELETE ON email_feedback, email_suppressions, email_subscriptions TO outbox_console;
 
 -- outbox_support cannot read parameters or event data, or change anything.
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version,
-    is_mailing, "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key,
-    error_message, provider_message_id, outcomes) ON email_messages TO outbox_support;
+    is_mailing, category, "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id,
+    idempotency_key, error_message, provider_message_id, outcomes) ON email_messages TO outbox_support;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version,
-    is_mailing, "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id, idempotency_key,
-    error_message, provider_message_id, outcomes, archived_at) ON email_messages_archive TO outbox_support;
+    is_mailing, category, "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id,
+    idempotency_key, error_message, provider_message_id, outcomes, archived_at) ON email_messages_archive TO
+    outbox_support;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, event_id, destination, type,
@@ -358,6 +366,7 @@ GRANT SELECT (channel, provider, has_own_url) ON outbox_provider_records TO outb
 GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, id, first_seq, assigned_seq, assigned_at, url_hash,
     stale, revision) ON outbox_event_remote_ids TO outbox_support;
 GRANT SELECT ON email_feedback, email_suppressions TO outbox_support;
+GRANT SELECT (address, account, category, unsubscribed_at, created_at) ON email_subscriptions TO outbox_support;
 
 -- outbox_author cannot read messages or change existing template versions.
 GRANT SELECT, INSERT ON email_template_versions, email_template_files, email_template_activations TO outbox_author;
@@ -384,7 +393,7 @@ GRANT EXECUTE ON FUNCTION outbox_emails_without_secrets(uuid[]) TO outbox_api;
 -- Applications cancel emails through this function, because their roles cannot update the table.
 DECLARE
     place regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = 'email_messages'::regclass);
-    target regprocedure := (place || '.outbox_cancel_emails_v3(uuid, text, text, text, text, text[], boolean, text, boolean, boolean)')::regprocedure;
+    target regprocedure := (place || '.outbox_cancel_emails_v3(uuid, text, text, text, text, text[], boolean, text, boolean, boolean, text[])')::regprocedure;
     wrappers regprocedure[] := ARRAY[
         (place || '.outbox_cancel_emails(uuid, text, text, text, text, text)')::regprocedure,
         (place || '.outbox_cancel_emails_v2(uuid, text, text, text, text, text, boolean)')::regprocedure];

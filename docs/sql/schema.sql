@@ -124,6 +124,10 @@ CREATE TABLE email_messages (
   parameter_types JSONB,
   -- True if an email without a template is part of a mailing, which takes turns with single emails
   is_mailing BOOLEAN,
+  -- The kind of optional email from which the recipient can unsubscribe; NULL if there is none
+  category TEXT,
+  -- The subject that statuses show; NULL if it is sensitive, or has not been rendered
+  subject TEXT,
   -- The provider or destination that last accepted or rejected the message
   provider TEXT,
   -- Until this time, retries use the same provider, because only it can deduplicate them
@@ -164,6 +168,8 @@ CREATE TABLE email_messages (
  WITH (fillfactor = 80, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 5000, autovacuum_vacuum_insert_scale_factor = 0.05, autovacuum_analyze_scale_factor = 0.02, autovacuum_vacuum_cost_delay = 0);
 CREATE INDEX email_messages_account ON email_messages (account, created_at, id)
   WHERE account IS NOT NULL;
+CREATE INDEX email_messages_addresses ON email_messages USING gin (jsonb_path_query_array(replace(translate(lower(jsonb_path_query_array(jsonb_object(array_remove(("to" || cc) || bcc, NULL::text), array_remove(("to" || cc) || bcc, NULL::text)), '$.*'::jsonpath)::text COLLATE "C"), '> '::text, ''::text), '<'::text, '","'::text)::jsonb, '$[*]?(@ like_regex "@")'::jsonpath) jsonb_path_ops) WITH (fastupdate = off)
+  WHERE ((status IN ('SENT', 'FAILED') OR cardinality("to") + cardinality(cc) + cardinality(bcc) > 1) AND greatest(array_ndims("to"), array_ndims(cc), array_ndims(bcc)) = 1) IS TRUE;
 CREATE INDEX email_messages_attachments ON email_messages USING gin (attachments jsonb_path_ops)
   WHERE attachments <> '[]'::jsonb;
 CREATE INDEX email_messages_created ON email_messages (created_at, id);
@@ -252,6 +258,8 @@ CREATE TABLE email_messages_archive (
   template_version UUID,
   parameter_types JSONB,
   is_mailing BOOLEAN,
+  category TEXT,
+  subject TEXT,
   provider TEXT,
   bound_until TIMESTAMP WITH TIME ZONE,
   provider_message_id TEXT,
@@ -322,7 +330,23 @@ CREATE TABLE email_sent_templates (
   PRIMARY KEY (version)
 );
 
--- The addresses that receive no email while suppression is turned on
+-- The unsubscribe link and the choice of each address, account and category
+CREATE TABLE email_subscriptions (
+  -- The address in lowercase, with an ASCII domain
+  address TEXT NOT NULL,
+  -- The account that sends the category; empty if there is none
+  account TEXT DEFAULT '' NOT NULL,
+  category TEXT NOT NULL,
+  -- The secret at the end of the link
+  token UUID DEFAULT gen_random_uuid() NOT NULL,
+  -- When the person unsubscribed; NULL if subscribed
+  unsubscribed_at TIMESTAMP WITH TIME ZONE,
+  created_at TIMESTAMP WITH TIME ZONE DEFAULT now() NOT NULL,
+  PRIMARY KEY (address, account, category)
+);
+CREATE UNIQUE INDEX email_subscriptions_token ON email_subscriptions (token);
+
+-- The addresses that receive no email, or no optional email
 CREATE TABLE email_suppressions (
   -- The address in lowercase, with an ASCII domain
   address TEXT NOT NULL,

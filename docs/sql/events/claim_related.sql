@@ -282,6 +282,8 @@ WHERE
                                       )
                                       AND (
                                         e.entity_type <> 'outbox_mail.failure'
+                                        AND e.type
+                                        NOT IN ('mail.bounced', 'mail.complained', 'mail.unsubscribed', 'mail.resubscribed')
                                         OR replace(e.type, '_', E'\\_') = ANY (
                                           string_to_array(
                                             replace(replace(array_to_string(r.events, ' '), '_', E'\\_'), '*', chr(37)), ' '

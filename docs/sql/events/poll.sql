@@ -350,6 +350,12 @@ WITH
                                               )
                                               AND (
                                                 e.entity_type <> 'outbox_mail.failure'
+                                                AND e.type NOT IN (
+                                                  'mail.bounced',
+                                                  'mail.complained',
+                                                  'mail.unsubscribed',
+                                                  'mail.resubscribed'
+                                                )
                                                 OR replace(e.type, '_', E'\\_') = ANY (
                                                   string_to_array(
                                                     replace(

@@ -22,6 +22,7 @@ SET
   outcomes
   = CASE WHEN a.outcomes IS NULL THEN m.outcomes ELSE coalesce(m.outcomes, '{}'::jsonb) || a.outcomes END,
   template_version = a.snapshot_id,
+  subject = coalesce(a.subject, m.subject),
   -- Secrets are removed by the same statement, so that a crash cannot leave them in a SENT email.
   parameters = coalesce(a.redacted_parameters, m.parameters),
   -- An entry names the keys of its parameter, so it is removed with a secret's value.
@@ -40,8 +41,19 @@ FROM
     %(error_codes)s::text[],
     %(error_messages)s::text[],
     %(template_snapshot_ids)s::uuid[],
+    %(subjects)s::text[],
     %(redacted_parameters)s::jsonb[]
-  ) AS a (id, provider, provider_message_id, outcomes, error_code, error_message, snapshot_id, redacted_parameters)
+  ) AS a (
+    id,
+    provider,
+    provider_message_id,
+    outcomes,
+    error_code,
+    error_message,
+    snapshot_id,
+    subject,
+    redacted_parameters
+  )
 WHERE
   m.id = a.id
   -- Skip locked rows, so that one open transaction, such as a cancellation, does not delay the whole batch.

@@ -210,6 +210,7 @@ RETURNING
   m."headers",
   m."parameter_types",
   m."template_version",
+  m."category",
   -- Large content stays in the database until the worker has memory for it. #> '{}' decompresses the value.
   CASE
     WHEN

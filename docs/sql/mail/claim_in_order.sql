@@ -238,6 +238,7 @@ RETURNING
   m."headers",
   m."parameter_types",
   m."template_version",
+  m."category",
   CASE
     WHEN
       m.template IN ('outbox_mail/ready_made', 'outbox_mail/ready_made_readable')

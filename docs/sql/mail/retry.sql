@@ -17,6 +17,7 @@ WITH
       attempt_count = m.attempt_count + 1,
       error_code = %(error_code)s,
       error_message = %(error_message)s,
+      subject = coalesce(%(subject)s, m.subject),
       provider = coalesce(%(provider)s, m.provider),
       -- Merge the results, because an earlier attempt may have reached other recipients.
       outcomes = CASE
