@@ -65,6 +65,7 @@ _RENEWAL_SECONDS = _REPUBLISH_SECONDS / 4
 _TABLES = (
     *(table for outbox in (MAIL, EVENTS) for table in (outbox.table, outbox.attempts, outbox.holds)),
     *("outbox_events", "outbox_event_routes", "outbox_provider_records", "outbox_processes", "outbox_journal"),
+    *("email_feedback", "email_suppressions"),
 )
 _ROWS = " UNION ALL ".join(
     f"""SELECT {id_} AS id, status, error_code, attempt_count, hold_id, published_at, due_at, expires_at, locked_at,
