@@ -214,12 +214,13 @@ BEGIN
     END IF;
     ALTER TABLE {table} ADD COLUMN subject text;{comment}
 
-    -- Whoever writes the parameters may write and read the subject. Other roles must not see content.
+    -- Whoever reads the recipients may read the subject, because running processes read a column as soon as it exists.
     FOR command IN
-        SELECT 'GRANT SELECT (subject), ' || privilege_type || ' (subject) ON {table} TO '
+        SELECT 'GRANT ' || privilege_type || ' (subject) ON {table} TO '
             || coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC')
         FROM pg_attribute, aclexplode(attacl)
-        WHERE attrelid = to_regclass('{table}') AND attname = 'parameters' AND privilege_type IN ('INSERT', 'UPDATE')
+        WHERE attrelid = to_regclass('{table}')
+            AND (attname, privilege_type) IN (('to', 'SELECT'), ('parameters', 'INSERT'), ('parameters', 'UPDATE'))
     LOOP
         EXECUTE command;
     END LOOP;

@@ -98,13 +98,14 @@ _DELIVERY_COLUMNS: Final = (
     "has_related_entities",
     "is_replacing",
 )
-# Recipients and provider responses, but not the email's content.
+# Recipients, provider responses and the subject that statuses show, but no other content.
 _RECIPIENT_COLUMNS: Final = (
     "to",
     "cc",
     "bcc",
     "sender",
     "reply_to",
+    "subject",
     "locale",
     "schema_version",
     "entity_type",

@@ -25,6 +25,10 @@ def test_existing_emails_and_roles_need_no_further_step(connection, database_url
     connection.execute("SET ROLE outbox_worker")
     connection.execute("UPDATE email_messages SET subject = subject")
     connection.execute("SET ROLE outbox_support")
+    # The previous release's show command selects every column that it does not know.
+    for table in ("email_messages", "email_messages_archive"):
+        connection.execute(f"SELECT subject FROM {table}")
+    connection.execute("SET ROLE outbox_relay")
     with pytest.raises(psycopg.errors.InsufficientPrivilege):
         connection.execute("SELECT subject FROM email_messages")
     connection.execute("RESET ROLE")

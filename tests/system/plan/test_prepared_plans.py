@@ -32,6 +32,7 @@ BY_ID = {
     "error_codes": [None] * 16,
     "error_messages": [None] * 16,
     "template_snapshot_ids": [None] * 16,
+    "subjects": [None] * 16,
 }
 REAP = {"lease_seconds": 60, "max_reaps": 5, "limit": 500, "message": "m"}
 RETAIN = {"after": "-infinity", "older_than_seconds": 60, "limit": 100}

@@ -57,6 +57,7 @@ ACCEPTED = {
             "error_codes",
             "error_messages",
             "template_snapshot_ids",
+            "subjects",
             "redacted_parameters",
         )
     },
