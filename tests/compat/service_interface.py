@@ -205,7 +205,7 @@ def open_client(service: str, *arguments: str) -> Iterator[TestClient]:
     application = server.call_args.args[0].app
     for route in application.routes:
         path = re.sub(r"{\w+", "{", route.path)
-        interface["routes"] |= {f"{service}: {method} {path}" for method in route.methods}
+        interface["routes"] |= {f"{service}: {method} {path}" for method in getattr(route, "methods", ["MOUNT"])}
     with TestClient(application, base_url="http://127.0.0.1") as client:
         yield client
 
