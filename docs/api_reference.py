@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 import outbox_mail
 from docs.markdown_format import format_names, render_prose
-from outbox_mail.django import email_options
+from outbox_mail.django import email_options, get_message_unsubscribe_url
 
 _SIGNATURE_WIDTH: Final = 80
 _SECTIONS: Final = {
@@ -126,6 +126,7 @@ def render_other_modules() -> str:
             parts.append("\n".join(f"- {kind}: {format_names(names)}" for kind, names in groups.items() if names))
         if module.__name__ == "outbox_mail.django":
             parts.append(_render_function(email_options, "email_options", "####"))
+            parts.append(_render_function(get_message_unsubscribe_url, "get_message_unsubscribe_url", "####"))
     return "\n\n".join(parts)
 
 

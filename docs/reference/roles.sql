@@ -161,12 +161,12 @@ GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, stale) ON out
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version,
-    is_mailing, category, "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id,
+    is_mailing, category, "to", cc, bcc, sender, reply_to, subject, locale, schema_version, entity_type, entity_id,
     idempotency_key, error_message, provider_message_id, outcomes) ON email_messages TO outbox_api;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version,
-    is_mailing, category, "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id,
+    is_mailing, category, "to", cc, bcc, sender, reply_to, subject, locale, schema_version, entity_type, entity_id,
     idempotency_key, error_message, provider_message_id, outcomes, archived_at) ON email_messages_archive TO outbox_api;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
@@ -336,12 +336,12 @@ GRANT SELECT, INSERT, UPDATE, DELETE ON email_feedback, email_suppressions, emai
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version,
-    is_mailing, category, "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id,
+    is_mailing, category, "to", cc, bcc, sender, reply_to, subject, locale, schema_version, entity_type, entity_id,
     idempotency_key, error_message, provider_message_id, outcomes) ON email_messages TO outbox_support;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version,
-    is_mailing, category, "to", cc, bcc, sender, reply_to, locale, schema_version, entity_type, entity_id,
+    is_mailing, category, "to", cc, bcc, sender, reply_to, subject, locale, schema_version, entity_type, entity_id,
     idempotency_key, error_message, provider_message_id, outcomes, archived_at) ON email_messages_archive TO
     outbox_support;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,

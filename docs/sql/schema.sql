@@ -354,6 +354,8 @@ CREATE TABLE email_suppressions (
   -- The provider or operation that added the address
   source TEXT NOT NULL,
   created_at TIMESTAMP WITH TIME ZONE DEFAULT now() NOT NULL,
+  -- True if the entry becomes a complaint again when the application removes it
+  replaces_complaint BOOLEAN DEFAULT false NOT NULL,
   PRIMARY KEY (address),
   CONSTRAINT email_suppressions_reason_check CHECK (reason IN ('hard_bounce', 'complaint', 'manual'))
 );

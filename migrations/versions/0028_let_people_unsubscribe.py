@@ -61,11 +61,14 @@ DESCRIBE_COLUMN = """
     COMMENT ON COLUMN email_messages.category IS
         'The kind of optional email from which the recipient can unsubscribe; NULL if there is none';"""
 
-DESCRIBE_SUPPRESSIONS = """\
+EXTEND_SUPPRESSIONS = """\
 DO $$
 BEGIN
     IF to_regclass('email_suppressions') IS NOT NULL THEN
-        COMMENT ON TABLE email_suppressions IS '{comment}';
+        COMMENT ON TABLE email_suppressions IS 'The addresses that receive no email, or no optional email';
+        ALTER TABLE email_suppressions ADD COLUMN IF NOT EXISTS replaces_complaint boolean NOT NULL DEFAULT false;
+        COMMENT ON COLUMN email_suppressions.replaces_complaint IS
+            'True if the entry becomes a complaint again when the application removes it';
     END IF;
 END $$"""
 
@@ -73,10 +76,10 @@ END $$"""
 def upgrade() -> None:
     """Apply the migration. No table is rewritten, and the processes and roles of revision 0023 keep running."""
     op.execute(CREATE_TABLE)
-    op.execute(DESCRIBE_SUPPRESSIONS.format(comment="The addresses that receive no email, or no optional email"))
     # Retention locks the messages before their archive, so the opposite order could deadlock.
     op.execute(ADD_COLUMN.format(table="email_messages", comment=DESCRIBE_COLUMN))
     op.execute(ADD_COLUMN.format(table="email_messages_archive", comment=""))
+    op.execute(EXTEND_SUPPRESSIONS)
 
 
 def downgrade() -> None:
@@ -84,6 +87,5 @@ def downgrade() -> None:
     for table in ("email_messages", "email_messages_archive"):
         op.drop_column(table, "category")
     op.drop_table("email_subscriptions")
-    op.execute(
-        DESCRIBE_SUPPRESSIONS.format(comment="The addresses that receive no email while suppression is turned on")
-    )
+    op.drop_column("email_suppressions", "replaces_complaint")
+    op.create_table_comment("email_suppressions", "The addresses that receive no email while suppression is turned on")

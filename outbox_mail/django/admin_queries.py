@@ -135,7 +135,7 @@ def _build_filter(status: str | None, feedback: FeedbackGroup | None) -> Message
     if status == CANCELLED:
         return MessageFilter(status=Status.FAILED, error_codes=CANCELLED_CODES, feedback=feedback)
     criteria = MessageFilter(status=Status(status) if status else None, feedback=feedback)
-    return criteria.exclude_application_cancellations()
+    return criteria.exclude_routine_stops()
 
 
 def _matches(id_: UUID, criteria: MessageFilter) -> bool:

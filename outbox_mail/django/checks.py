@@ -6,13 +6,15 @@ from collections.abc import Iterator
 from contextlib import suppress
 from importlib.util import find_spec
 from typing import Any
+from urllib.parse import unquote, urlsplit
 
 from django.conf import settings
 from django.core import checks, mail
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, router
+from django.urls import Resolver404, resolve
 
-from outbox_mail.config.django_settings import list_django_settings, read_django_variables
+from outbox_mail.config.django_settings import list_django_settings, read_django_variables, read_variable
 from outbox_mail.django.accounts import ACCOUNT_ADDRESSES, CURRENT_ACCOUNT, is_set, load_function
 from outbox_mail.django.anymail import validate_send_defaults
 from outbox_mail.django.database import get_outbox_alias
@@ -22,6 +24,7 @@ from outbox_mail.django.tenants import find_schema, get_current_account, is_publ
 from outbox_mail.errors import ConfigurationError, InvalidRequestError
 from outbox_mail.mail.attachments.storage_ref import StorageRef
 from outbox_mail.mail.secrets.keys import load_producer_keys
+from outbox_mail.mail.subscriptions.choices import read_page_url
 lazy from outbox_mail.settings import check_environment_variable_names
 
 
@@ -35,6 +38,7 @@ def check_settings(**_: Any) -> list[checks.CheckMessage]:
         *_check_routers(),
         *_check_attachment_stores(),
         *_check_encryption_keys(),
+        *_check_unsubscribe_url(),
     ]
 
 
@@ -164,3 +168,26 @@ def _check_encryption_keys() -> list[checks.CheckMessage]:
     except ConfigurationError as problem:
         return [checks.Error(f"Cannot send email: {problem}", id="outbox_mail.E004")]
     return []
+
+
+def _check_unsubscribe_url() -> list[checks.CheckMessage]:
+    # With django-tenants, the link's host decides which of the two is used.
+    urlconfs = [each for name in ("ROOT_URLCONF", "PUBLIC_SCHEMA_URLCONF") if (each := getattr(settings, name, None))]
+    try:
+        if not urlconfs or not read_variable("OUTBOX_MAIL_UNSUBSCRIBE_URL"):
+            return []
+        path = unquote(urlsplit(read_page_url()).path).removeprefix((settings.FORCE_SCRIPT_NAME or "").rstrip("/"))
+    except ConfigurationError as problem:
+        return [checks.Error(str(problem), id="outbox_mail.E008")]
+    for urlconf in urlconfs:
+        with suppress(Resolver404):
+            if resolve(path + "0" * 32, urlconf).app_names[-1:] == ["outbox_mail"]:
+                return []
+    return [
+        checks.Error(
+            f"OUTBOX_MAIL_UNSUBSCRIBE_URL: the URLconf does not serve the unsubscribe page at {path}.",
+            f'Add path("{path.lstrip("/")}", include("outbox_mail.django.urls")) to urlpatterns. If another '
+            "service serves the page, or a proxy changes its path, add this id to SILENCED_SYSTEM_CHECKS.",
+            id="outbox_mail.E010",
+        )
+    ]

@@ -24,9 +24,14 @@ FIND_SQL: Final = """
     WHERE address IN (%(shared_key)s, %(key)s)"""
 ADD_SQL: Final = """
     INSERT INTO email_suppressions AS s (address, reason, source) VALUES (%(key)s, %(kind)s, %(source)s)
-    ON CONFLICT (address) DO UPDATE SET reason = excluded.reason, source = excluded.source
+    ON CONFLICT (address) DO UPDATE SET reason = excluded.reason, source = excluded.source,
+        replaces_complaint = s.replaces_complaint OR s.reason = 'complaint'
         WHERE s.reason = ANY (string_to_array(%(weaker_kinds)s, ' '))"""
-REMOVE_SQL: Final = "DELETE FROM email_suppressions WHERE address = %(key)s AND reason = %(kind)s"
+REMOVE_SQL: Final = """
+    WITH restored AS (
+        UPDATE email_suppressions SET reason = 'complaint', replaces_complaint = false
+        WHERE address = %(key)s AND reason = %(kind)s AND replaces_complaint)
+    DELETE FROM email_suppressions WHERE address = %(key)s AND reason = %(kind)s AND NOT replaces_complaint"""
 
 
 class SuppressionKind(StrEnum):
@@ -129,6 +134,8 @@ def remove_suppression(
     account: Account | NoAccount | str | int | UUID | None = None,
 ) -> None:
     """Ensure that no entry of a kind applies to an account's email to an address. Entries of other kinds remain.
+
+    If the entry has replaced a complaint, that complaint applies again.
 
     Args:
         handle: As in ``enqueue()``. Email that has already failed as ``suppressed`` is not sent again.

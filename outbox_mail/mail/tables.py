@@ -437,6 +437,13 @@ email_suppressions: Final = Table(
     Column("reason", Text, nullable=False),
     Column("source", Text, nullable=False, comment="The provider or operation that added the address"),
     Column("created_at", DateTime(timezone=True), nullable=False, server_default=func.now()),
+    Column(
+        "replaces_complaint",
+        Boolean,
+        nullable=False,
+        server_default=text("false"),
+        comment="True if the entry becomes a complaint again when the application removes it",
+    ),
     CheckConstraint("reason IN ('hard_bounce', 'complaint', 'manual')", name="email_suppressions_reason_check"),
     comment="The addresses that receive no email, or no optional email",
 )

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE, DISMISSED_CODES, REPLACED_CODE
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, DISMISSED_CODES, REPLACED_CODE, UNSUBSCRIBED_CODE
 from outbox_mail.errors import UsageError
 from outbox_mail.mail.addresses import MailboxError, parse_mailbox
 from outbox_mail.mail.copied_recipients import HAS_REACHED_ALL_TO_SQL
@@ -209,13 +209,16 @@ class MessageFilter:
             return replace(self, sent_since=start, sent_until=end)
         return replace(self, created_since=start, created_until=end)
 
-    def exclude_application_cancellations(self) -> MessageFilter:
-        """Leave out the FAILED messages that the application cancelled or replaced, unless the filter names a code."""
+    def exclude_routine_stops(self) -> MessageFilter:
+        """Leave out the FAILED messages that were cancelled by the application, unsubscribed or replaced.
+
+        Nothing is left out if the filter names a code.
+        """
         names_code = self.error_code is not None or self.error_codes is not None
         if self.implied_status is not Status.FAILED or names_code:
             return self
-        code = REPLACED_CODE if self.outbox.has_destinations else APPLICATION_CANCEL_CODE
-        return replace(self, excluded_error_codes=(code,))
+        codes = (REPLACED_CODE,) if self.outbox.has_destinations else (APPLICATION_CANCEL_CODE, UNSUBSCRIBED_CODE)
+        return replace(self, excluded_error_codes=codes)
 
     def build_indexed_conditions_sql(self, column: str) -> list[str]:
         """Return the filter's SQL conditions that can use an index when the results are sorted by ``column``."""

@@ -35,6 +35,8 @@ class _Change(NamedTuple):
     key: str
     row: _Row | None
     """None if the entry was removed."""
+    complaint: _Row | None
+    """The complaint that the entry has replaced."""
 
 
 class RecordedSuppressions(RecordedTable):
@@ -59,15 +61,20 @@ class RecordedSuppressions(RecordedTable):
             self._added_keys.setdefault(get_database_url(connection), []).append(statement.parameters["key"])
 
     def _execute(self, connection: Any, statement: Statement) -> Rows:
-        rows = {each.key: each.row for each in self._changes if self._sqlite.committed.get(each.id, True)}
+        latest = {each.key: each for each in self._changes if self._sqlite.committed.get(each.id, True)}
         given = statement.parameters
         if statement.sql == FIND_SQL:
-            return [row for key in {given["shared_key"], given["key"]} if (row := rows.get(key))]
-        current, row = rows.get(given["key"]), None
+            return [each.row for key, each in latest.items() if each.row and key in {given["shared_key"], given["key"]}]
+        change = latest.get(given["key"])
+        current, complaint = (change.row, change.complaint) if change else (None, None)
+        row: _Row | None
         if statement.sql == ADD_SQL:
             if current and current.reason not in given["weaker_kinds"].split():
                 return []
             created_epoch = current.created_epoch if current else str(time.time())
             row = _Row(given["key"], given["kind"], given["source"], created_epoch)
-        self._changes.append(_Change(self._sqlite.track_change(connection), given["key"], row))
+            complaint = current if current and current.reason == "complaint" else complaint
+        else:
+            row, complaint = complaint, None
+        self._changes.append(_Change(self._sqlite.track_change(connection), given["key"], row, complaint))
         return []

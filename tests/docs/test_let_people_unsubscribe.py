@@ -48,7 +48,6 @@ DJANGO_VIEW = f"""
 from types import SimpleNamespace
 from django.contrib.auth.decorators import login_not_required
 from django.core.mail import EmailMessage
-from django.db import connection
 from django.http import HttpResponse
 from django.template.loader import render_to_string
 

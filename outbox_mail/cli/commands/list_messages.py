@@ -68,7 +68,7 @@ def list_events(
 
 
 def _print_matches(criteria: MessageFilter, *, limit: int | None, after: str | None, csv: bool, json: bool) -> None:
-    criteria = criteria.exclude_application_cancellations()
+    criteria = criteria.exclude_routine_stops()
     if csv:
         _print_csv(criteria, limit=limit, after=after, json=json)
     else:

@@ -52,7 +52,7 @@ _FIND_ERASED_ACCOUNTS: Final = """
     JOIN outbox_journal j ON j.message_ids @> ARRAY[erased.id] AND j.action = 'erase' AND j.about ? 'account'"""
 _SUPPRESS: Final = """
     INSERT INTO email_suppressions AS s (source, address, reason) SELECT %s, * FROM unnest(%s::text[], %s::text[])
-    ON CONFLICT (address) DO UPDATE SET reason = excluded.reason, source = excluded.source
+    ON CONFLICT (address) DO UPDATE SET reason = excluded.reason, source = excluded.source, replaces_complaint = true
         WHERE s.reason = 'complaint' AND excluded.reason <> 'complaint'
     RETURNING address"""
 

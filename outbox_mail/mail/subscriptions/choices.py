@@ -137,6 +137,14 @@ async def aget_unsubscribe_url(
     return await run_statements_async(handle, _read_link(_identify_subscription(address, category, account)))
 
 
+def read_page_url() -> str:
+    """Return the public URL of the unsubscribe page. Raises ``ConfigurationError`` if it is missing or invalid."""
+    try:
+        return normalize_unsubscribe_url(clean_environment_value(read_variable(_SETTING) or ""))
+    except ValueError as error:
+        raise ConfigurationError(f"{_SETTING}: {error}") from None
+
+
 def _identify(address: object, account: object) -> dict[str, str]:
     if not isinstance(address, (str, Recipient)):
         raise InvalidRequestError("address", f"expected a string, got {type(address).__name__}", "Pass one address")
@@ -154,10 +162,7 @@ def _read_categories(sql: str, parameters: dict[str, str]) -> Generator[Statemen
 
 
 def _read_link(key: dict[str, str]) -> Generator[Statement, Rows, str]:
-    try:
-        page_url = normalize_unsubscribe_url(clean_environment_value(read_variable(_SETTING) or ""))
-    except ValueError as error:
-        raise ConfigurationError(f"{_SETTING}: {error}") from None
+    page_url = read_page_url()
     statement = Statement(FIND_OR_CREATE_SQL, key)
     [(token, _)] = (yield statement) or (yield statement)
     return f"{page_url}{token}"

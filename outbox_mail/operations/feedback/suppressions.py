@@ -38,7 +38,7 @@ _ADDRESS: Final = build_visible_name_sql("address")
 _ACCOUNT: Final = build_owner_sql("address")
 _ADD_SQL: Final = """INSERT INTO email_suppressions AS s (address, reason, source)
     SELECT address, reason, %s FROM unnest(%b::text[], %b::text[]) AS added (address, reason)
-    ON CONFLICT (address) DO UPDATE SET reason = excluded.reason
+    ON CONFLICT (address) DO UPDATE SET reason = excluded.reason, replaces_complaint = true
         WHERE %s AND s.reason = 'complaint' AND excluded.reason <> 'complaint'
     RETURNING s.xmax = 0 AS is_new"""
 

@@ -11,7 +11,7 @@ from psycopg import Connection
 from psycopg.types.json import Jsonb
 from uuid_utils import uuid7
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE, PARTLY_SENT_CODE, Priority
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, PARTLY_SENT_CODE, PRERENDERED_NAMES, Priority
 from outbox_mail.errors import (
     AttachmentError,
     NotFoundError,
@@ -310,6 +310,8 @@ def find_redirect_problem(row: Mapping[str, Any], templates: TemplateCache) -> s
         )
     if row["template"] in {PLAIN, PRERENDERED}:
         cause = "it has no template that declares whether its content is sensitive"
+    elif row["template"] in PRERENDERED_NAMES and row["category"] is not None:
+        cause = "its content may have the first recipient's unsubscribe link"
     else:
         sensitive_names = find_sensitive_names(row, templates)
         if sensitive_names is None:

@@ -7,7 +7,7 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from outbox_mail.constants import APPLICATION_CANCEL_CODE, ORDERING_HOLD_ID, REPLACED_CODE
+from outbox_mail.constants import APPLICATION_CANCEL_CODE, ORDERING_HOLD_ID, REPLACED_CODE, UNSUBSCRIBED_CODE
 from outbox_mail.operations.audit_log import AuditEntry
 from outbox_mail.operations.formatting import format_time_with_zone
 from outbox_mail.operations.messages.action_registry import ACTIONS
@@ -145,7 +145,9 @@ def _describe_failed_attempts(attempts: Sequence[Mapping[str, Any]]) -> Iterator
             details = f"{len(repeats)} times since {format_time_with_zone(repeats[0]['failed_at'])}: {details}"
             repeats = repeats[-1:]
         for attempt in repeats:
-            yield make_entry(attempt["failed_at"], "attempt failed", details)
+            yield make_entry(
+                attempt["failed_at"], "unsubscribed" if code == UNSUBSCRIBED_CODE else "attempt failed", details
+            )
 
 
 def describe_audit_entry(entry: AuditEntry, id_: UUID) -> SortableEntry:
@@ -230,6 +232,8 @@ def _describe_failure(
 ) -> Iterator[SortableEntry]:
     # Dismissing the message happened later and has its own entry.
     code, message = extract_original_error(row["error_code"], row["error_message"] or "")
+    if code == UNSUBSCRIBED_CODE:
+        return  # The attempt's entry says so.
     if code == "expired":
         yield make_entry(row["failed_at"], "expired", join_details([to, "still waiting at its expiry time"]))
     elif code == "cancelled":

@@ -15,6 +15,7 @@ from outbox_mail.outbox.db.schema_location import OUTBOX_SCHEMAS_SQL, QueryRunne
 
 _TABLES: Final = {**mail.tables, **events.tables, **inbox_metadata.tables}
 _ADDED_COLUMNS: Final = {
+    "email_suppressions": {"replaces_complaint"},
     "outbox_holds": {"kind", "allow_high_priority"},
     "outbox_event_holds": {"allow_high_priority"},
     "outbox_event_remote_ids": {"assigned_at", "stale", "revision"},

@@ -46,7 +46,7 @@ button {{ font: inherit; padding: .6rem 1.5rem; border: 0; border-radius: .4rem;
 </body>
 </html>
 """
-_SUBSCRIBED: Final = """<p>You are subscribed to <strong>{category}</strong> emails.</p>
+_SUBSCRIBED: Final = """<p>You have not unsubscribed from <strong>{category}</strong> emails.</p>
 <form method="post"><button>Unsubscribe</button></form>"""
 _UNSUBSCRIBED: Final = """<p>You will get no more <strong>{category}</strong> emails.</p>
 <form method="post"><button name="undo" value="1">Undo</button></form>"""

@@ -29,10 +29,14 @@ from outbox_mail import (
     unsubscribe,
 )
 from outbox_mail.dev.sink.server import Sink
-from outbox_mail.errors import ConfigurationError
+from outbox_mail.errors import ConfigurationError, RefusedError
 from outbox_mail.events.routes import register_routes
+from outbox_mail.operations.filters import MessageFilter
+from outbox_mail.operations.messages.queries import list_messages
 from outbox_mail.operations.messages.resend import resend_email
+from outbox_mail.operations.messages.timeline import build_timeline
 from outbox_mail.outbox.signals import Cancelled, Failed, Signals
+from outbox_mail.outbox.status import Status
 from outbox_mail.runtime.wiring import build_email_delivery
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.apis.postmark import PostmarkApi
@@ -319,3 +323,21 @@ def test_settings_page_example(connection):
     assert connection.execute("SELECT category, unsubscribed_at FROM email_subscriptions").fetchall() == [
         ("offers", None)
     ]
+
+
+def test_finished_email_is_not_resent_with_another_persons_link(connection, send, database_url):
+    id_ = send(enqueue_message(connection, build_finished_email(), category="newsletter", sensitive=False)).id
+    settings = load_settings(database_url=database_url)
+    with pytest.raises(RefusedError, match="unsubscribe link"):
+        resend_email(connection, id_, settings, idempotency_key="a", to="bob@example.com", by="ayse", reason="typo")
+
+
+def test_commands_show_no_failure(connection, send):
+    unsubscribe(connection, ADA, "newsletter")
+    stopped, failed = send().id, send(category=None).id
+
+    listed = list_messages(connection, MessageFilter(status=Status.FAILED).exclude_routine_stops()).messages
+    assert [row["id"] for row in listed] == [failed]
+    steps = [entry.what for entry in build_timeline(connection, stopped).events]
+    assert steps[-1] == "unsubscribed"
+    assert not any("fail" in step for step in steps)

@@ -2,6 +2,7 @@
 
 import asyncio
 from datetime import UTC, datetime, timedelta
+from uuid import uuid4
 
 import psycopg
 import pytest
@@ -20,6 +21,10 @@ from outbox_mail import (
     remove_suppression,
     set_current_account_function,
 )
+from outbox_mail.mail.feedback.model import Feedback, FeedbackKind
+from outbox_mail.mail.suppressions import SuppressionKind
+from outbox_mail.operations.feedback.recording import record_feedback
+from outbox_mail.operations.feedback.suppressions import add_suppressions
 from outbox_mail.testing.recorder import OutboxRecorder
 from tests.support.handles import ASYNC_HANDLES, HANDLES
 from tests.support.logins import build_role_url
@@ -175,3 +180,28 @@ def test_odd_address_is_not_suppressed(connection, address):
     add_suppression(connection, ADA, account="gym")
 
     assert get_suppression(connection, address) is None
+
+
+def test_replaced_complaint_applies_again(handle):
+    for kind in ("complaint", "hard_bounce", "manual"):
+        add_suppression(handle, ADA, kind=kind)
+    remove_suppression(handle, ADA, kind="manual")
+    assert get_suppression(handle, ADA).kind == "complaint"
+    remove_suppression(handle, ADA, kind="complaint")
+    assert get_suppression(handle, ADA) is None
+
+
+@pytest.mark.parametrize("source", ["provider", "operator"])
+def test_complaint_outlasts_a_hard_bounce(connection, source):
+    add_suppression(connection, ADA, kind="complaint")
+    if source == "provider":
+        record_feedback(
+            connection,
+            "ses",
+            [Feedback(event_key="1", kind=FeedbackKind.HARD_BOUNCE, recipient=ADA, message_id=uuid4())],
+        )
+    else:
+        add_suppressions(connection, [ADA], kind=SuppressionKind.HARD_BOUNCE, by="ayse", reason=None)
+    assert get_suppression(connection, ADA).kind == "hard_bounce"
+    remove_suppression(connection, ADA, kind="hard_bounce")
+    assert get_suppression(connection, ADA).kind == "complaint"

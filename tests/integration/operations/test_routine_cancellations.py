@@ -142,9 +142,7 @@ def test_list_of_failures_is_not_cut_short_if_the_application_cancelled_nothing(
     tagged = insert_email(connection, "FAILED", tags=["rare"])
     insert_failed(connection, "expired", 2 * LIMIT)
 
-    page = list_messages(
-        connection, MessageFilter(status=Status.FAILED, tag="rare").exclude_application_cancellations()
-    )
+    page = list_messages(connection, MessageFilter(status=Status.FAILED, tag="rare").exclude_routine_stops())
 
     assert [row["id"] for row in page.messages] == [tagged]
 
@@ -164,7 +162,7 @@ def test_failures_are_found_without_reading_the_cancelled_emails(connection: Con
     with connection.transaction(force_rollback=True):
         before = count_rows_read(connection)
         overview.read_overview(connection)
-        listed = list_messages(connection, criteria.exclude_application_cancellations()).messages
+        listed = list_messages(connection, criteria.exclude_routine_stops()).messages
         requeueable = find_eligible_messages(connection, REQUEUE, criteria)
         assert count_rows_read(connection) - before < 1000
 

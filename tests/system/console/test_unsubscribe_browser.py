@@ -80,7 +80,7 @@ def test_reader_unsubscribes_from_one_tenants_newsletter_and_undoes_it(
         with phone.expect_page() as opened:
             inbox.locator("pre").get_by_role("link").click()
         opened.value.get_by_role("button", name="Undo").click()
-        expect(opened.value.get_by_role("main")).to_contain_text("You are subscribed to newsletter emails")
+        expect(opened.value.get_by_role("main")).to_contain_text("You have not unsubscribed from newsletter emails")
         send_issue("Gym news 3", "gym")
         dev.wait_for_email("Gym news 3")
         assert "Gym news 2" not in dev.read_page("Received mail")
