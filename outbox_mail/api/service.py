@@ -43,6 +43,7 @@ from outbox_mail.events.emission import emit, emit_many
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.statuses import build_event_status_query, fetch_event_statuses
 from outbox_mail.mail.cancellation import CancelResult, cancel_emails
+from outbox_mail.mail.copied_recipients import remove_copies_from_error
 from outbox_mail.mail.enqueue import enqueue, enqueue_many
 from outbox_mail.mail.feedback.model import Feedback
 from outbox_mail.mail.outbox import MAIL
@@ -288,6 +289,8 @@ def _fetch_status_fields(
     if state is MessageState.SENT and row["error_code"] == PARTLY_SENT_CODE:
         # The error is about a copy, which the outcomes show.
         fields.update(error_code=None, error_message=None)
+    elif row["error_message"]:
+        fields.update(error_message=remove_copies_from_error(row, row["error_message"]))
     for status in fetch_email_statuses(connection, build_email_status_query(ids=[row["id"]])):
         fields.update(subject=status.subject, recipients=build_recipient_summaries(status))
         if row["account"] and state is MessageState.HELD:

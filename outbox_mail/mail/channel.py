@@ -175,7 +175,7 @@ class MailChannel:
         subject: str | None = replace_unstorable_characters(content.subject[:MAX_SUBJECT_CHARS])
         if secret and reveals_secret(content.subject, message, self._select_templates(message), values, secret):
             subject = None
-        own = message.own_provider
+        own, manifest = message.own_provider, self.get_manifest(message)
         mail = compose(
             message,
             content,
@@ -184,14 +184,13 @@ class MailChannel:
             message_id_domain=self.message_id_domain,
             dkim=self.dkim,
             staging=self.staging,
-            is_optional=is_optional(message, content),
+            is_optional=is_optional(message, content, manifest),
             visible_subject=subject,
         )
         self._check_sender(mail.envelope_sender)
         if content.envelope_sender is not None:
             # Replace it only now, so that the check above applies to the From address.
             mail = replace(mail, envelope_sender=content.envelope_sender)
-        manifest = self.get_manifest(message)
         mail = self._add_tags_and_tracking(mail, message, parameters, tracking=manifest.tracking)
         if own:
             mail = _adapt_to_account(mail, message, content, own)

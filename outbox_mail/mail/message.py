@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from outbox_mail.outbox.deliver.account_providers import AccountProvider
 
 ESSENTIAL_TAG: Final = "outbox_mail/essential"
-"""A tag that stored emails may have. It has no effect, and providers must not get it."""
+"""The tag of a stored email that a complaint must not stop. Providers do not get it."""
 SENT_FROM_KEY: Final = "from"
 SENT_MESSAGE_ID_KEY: Final = "message_id"
 """The keys of an accepted recipient's outcome that record the headers if the account's settings chose the sender."""

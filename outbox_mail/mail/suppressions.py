@@ -133,7 +133,7 @@ def remove_suppression(
     kind: SuppressionKind | str,
     account: Account | NoAccount | str | int | UUID | None = None,
 ) -> None:
-    """Ensure that no entry of a kind applies to an account's email to an address. Entries of other kinds remain.
+    """Ensure that no entry of a kind applies to an account's email to an address.
 
     If the entry has replaced a complaint, that complaint applies again.
 

@@ -9,8 +9,9 @@ from outbox_mail.constants import UNSUBSCRIBED_CODE, Priority
 from outbox_mail.errors import ComposeError, DatabaseUnavailableError, DeliveryError, ErrorClass, InvalidRequestError
 from outbox_mail.mail.categories import require_one_recipient, validate_category
 from outbox_mail.mail.compose.content import RenderedContent
-from outbox_mail.mail.message import Message
+from outbox_mail.mail.message import ESSENTIAL_TAG, Message
 from outbox_mail.mail.subscriptions.links import FIND_OR_CREATE_SQL, identify_recipient
+from outbox_mail.mail.templates.manifest import Manifest
 from outbox_mail.outbox.db.pool import Database
 
 _HEADER: Final = "list-unsubscribe"
@@ -81,9 +82,12 @@ def find_unsubscribe_url(message: Message) -> str | None:
     return min(urls, key=lambda url: not url.lower().startswith("http"), default=None)
 
 
-def is_optional(message: Message, content: RenderedContent) -> bool:
+def is_optional(message: Message, content: RenderedContent, manifest: Manifest) -> bool:
     """Return whether a complaint stops the email, because it has a category, bulk priority or ``List-Unsubscribe``."""
-    return message.category is not None or message.priority == Priority.BULK or _has_header(message, content)
+    if message.category is not None:
+        return True
+    is_essential = manifest.is_essential or ESSENTIAL_TAG in message.tags
+    return not is_essential and (message.priority == Priority.BULK or _has_header(message, content))
 
 
 def _has_header(message: Message, content: RenderedContent | None) -> bool:

@@ -42,6 +42,8 @@ class Manifest:
     description: str = ""
     has_priority: bool = False
     """Whether the file sets ``priority``. Producers and checks refuse it, but stored templates must still render."""
+    is_essential: bool = False
+    """Whether the file sets ``essential``. Checks refuse it, but stored templates must keep their effect."""
     expires_after_seconds: float | None = None
     """A message expires this long after it was enqueued, or after ``send_at`` if that is later."""
     keep_days: float | None = None
@@ -85,8 +87,10 @@ def parse_manifest(text: str) -> Manifest:
         table = parse_toml(text)
     except ValueError as error:
         raise ValueError(f"invalid TOML: {error}") from None
-    table.pop("essential", None)  # Stored templates may have it.
-    values: dict[str, Any] = {"has_priority": table.pop("priority", None) is not None}
+    values: dict[str, Any] = {
+        "has_priority": table.pop("priority", None) is not None,
+        "is_essential": table.pop("essential", None) is True,
+    }
     for key, value in table.items():
         if key not in _KEYS:
             raise ValueError(f"unknown key {key!r}. Use {', '.join(sorted(_KEYS))}")

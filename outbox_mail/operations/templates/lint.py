@@ -74,6 +74,10 @@ class _TemplateLinter:
             yield make_manifest_finding(
                 self.name, "priority_unsupported", PRIORITY_PROBLEM, PRIORITY_ADVICE, error=True
             )
+        if manifest.is_essential:
+            problem = "essential is no longer a setting, because a complaint stops only optional email"
+            advice = "Remove it, and send this template without bulk priority or a List-Unsubscribe header"
+            yield make_manifest_finding(self.name, "essential_unsupported", problem, advice, error=True)
         yield from self._check_locale_folders()
         used: dict[tuple[str, ...], ParameterUse] = {}
         broken = False

@@ -36,3 +36,9 @@ def test_api_request_that_relies_on_the_key_is_refused() -> None:
 
     assert caught.value.field == "priority"
     assert apply_manifest({**request, "priority": "bulk"}, parse_manifest(MANIFEST))["priority"] == "bulk"
+
+
+def test_check_finds_essential(harness):
+    harness.write_template("RESET", body="Your link", manifest="essential = true")
+    checked = InProcessRunner(OUTBOX_MAIL_TEMPLATES=str(harness.folder))("templates", "check", "RESET", "--json")
+    assert "essential_unsupported" in {finding["code"] for finding in checked.json["findings"]}

@@ -168,9 +168,12 @@ def test_stored_essential_email_and_template_are_sent(connection, start_worker, 
         (hello / "RESET" / name).write_text(text)
     suppress(connection, "ada@example.com", kind=SuppressionKind.COMPLAINT)
 
-    send(connection, start_worker(), "ada@example.com", template="RESET", tags=["outbox_mail/essential"])
+    worker = start_worker()
 
-    assert list_envelopes(sink) == [("ada@example.com",)]
+    for stored in ({"template": "RESET"}, {"tags": ["outbox_mail/essential"]}, {}):
+        send(connection, worker, "ada@example.com", priority="bulk", **stored)
+
+    assert list_envelopes(sink) == [("ada@example.com",)] * 2
 
 
 def test_retry_keeps_its_recipients_and_earlier_acceptances(
