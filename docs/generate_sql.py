@@ -20,7 +20,7 @@ from outbox_mail.events import tables as event_tables
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.related_entities import IS_WAITING_SQL
 from outbox_mail.mail import tables as mail_tables
-from outbox_mail.mail.outbox import MAIL
+from outbox_mail.mail.suppression_screen import SCREENED_MAIL
 from outbox_mail.outbox.relay_queries import _build_take_due_rows_sql
 from outbox_mail.outbox.transitions import (
     _build_cancel_sql,
@@ -41,8 +41,8 @@ _WRITE_CLAUSE: Final = re.compile(r"(?<!FOR )(?<!DO )\b(UPDATE|SET|INSERT|ON(?= 
 def build_statements() -> dict[str, str]:
     """Return the SQL of each statement as it is executed, keyed by the path of its file without the suffix."""
     statements = {}
-    for outbox in (MAIL, EVENTS):
-        is_mail = outbox is MAIL
+    for outbox in (SCREENED_MAIL, EVENTS):
+        is_mail = outbox is SCREENED_MAIL
         statements |= {
             f"{outbox.name}/poll": _build_take_due_rows_sql(outbox, with_backlogs=True, with_lanes=True),
             f"{outbox.name}/claim": _build_claim_sql(outbox, wait_for_lock=False, keeps_recipient_order=is_mail),
@@ -54,7 +54,7 @@ def build_statements() -> dict[str, str]:
             f"{outbox.name}/cancel": _build_cancel_sql(outbox),
         }
     statements["mail/claim_in_order"] = _build_claim_sql(
-        MAIL, wait_for_lock=False, with_related=True, keeps_recipient_order=True
+        SCREENED_MAIL, wait_for_lock=False, with_related=True, keeps_recipient_order=True
     )
     statements["events/claim_related"] = _build_claim_sql(EVENTS, wait_for_lock=False, with_related=True)
     return statements

@@ -21,6 +21,7 @@ from outbox_mail.mail.feedback.model import Feedback, FeedbackKind
 from outbox_mail.mail.message import Message
 from outbox_mail.mail.outbox import MAIL
 from outbox_mail.mail.providers.base import ComposedEmail, RecipientOutcome, RecipientState, SendResult
+from outbox_mail.mail.recipient_index import build_address_sql
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.classify import was_any_recipient_accepted
 from outbox_mail.outbox.deliver.redaction import restore_outcome_texts
@@ -28,20 +29,24 @@ from outbox_mail.outbox.own_names import build_stored_name_sql
 
 _log: Final = logging.getLogger(__name__)
 
+_IS_ENTRY_SQL: Final = f"s.address IN (r.address, {build_stored_name_sql('m.account', 'r.address')})"
 # The address may have a shared entry and one of the account. A complaint is the weakest reason, so it comes last.
-_REASON_SQL: Final = f"""(SELECT s.reason FROM email_suppressions s
-    WHERE s.address IN (r.address, {build_stored_name_sql("m.account", "r.address")})
-    ORDER BY s.reason = 'complaint' LIMIT 1)"""
 SUPPRESSION_REASONS_SQL: Final = f"""
-    SELECT r.address, {_REASON_SQL} FROM unnest(%s::text[]) r (address), (SELECT %s::text AS account) m ORDER BY 1"""
+    SELECT r.address,
+        (SELECT s.reason FROM email_suppressions s WHERE {_IS_ENTRY_SQL} ORDER BY s.reason = 'complaint' LIMIT 1)
+    FROM unnest(%s::text[]) r (address), (SELECT %s::text AS account) m ORDER BY 1"""
 """A query that pairs each of the addresses with the reason for which it is suppressed for an account, or NULL."""
-# Maps each address to its reason, or to null if it is not suppressed. SQL only approximates normalize_recipient(), so
-# a recipient that is missing from the result is looked up separately. No row may make this expression fail, because
-# one statement claims several messages.
-_CLAIM_SQL: Final = f"""(SELECT jsonb_object_agg(r.address, {_REASON_SQL})
-    FROM (SELECT lower(rtrim(substr(mailbox, strpos(mailbox, '<') + 1, 320), '>')) AS address
-        FROM (SELECT unnest(m."to") UNION ALL SELECT unnest(m.cc) UNION ALL SELECT unnest(m.bcc)) listed (mailbox)
-        WHERE mailbox IS NOT NULL LIMIT {MAX_RECIPIENTS}) r) AS suppressions"""
+
+# No row may make the claim fail, and concatenating arrays would if SQL had inserted a nested one.
+_MAILBOXES_SQL: Final = """string_to_array(concat_ws(chr(10),
+    array_to_string(m."to", chr(10)), array_to_string(m.cc, chr(10)), array_to_string(m.bcc, chr(10))), chr(10))"""
+# Lists the addresses that have no entry. The others are looked up separately, and so is an address for which SQL only
+# approximates normalize_recipient().
+_CLAIM_SQL: Final = f"""ARRAY(
+    SELECT r.address
+    FROM (SELECT {build_address_sql(f"unnest({_MAILBOXES_SQL})")} COLLATE "default" AS address) r
+    WHERE r.address <> '' AND NOT EXISTS (SELECT FROM email_suppressions s WHERE {_IS_ENTRY_SQL} OFFSET 0)
+    LIMIT {MAX_RECIPIENTS}) AS unsuppressed"""
 
 SCREENED_MAIL: Final = replace(MAIL, claimed_expressions=(*MAIL.claimed_expressions, _CLAIM_SQL))
 """The email outbox with a claim query that also reads the suppression list, which saves a round trip per email."""
@@ -63,10 +68,10 @@ class SuppressionScreen:
         The envelope is checked, so a staging redirect has already been applied. The headers stay unchanged.
         """
         keys = {address: normalize_recipient(address) for address in prepared.recipients}
-        reasons = row.get("suppressions") or {}
-        unchecked = [key for key in keys.values() if key not in reasons]
-        if unchecked:
-            reasons = reasons | self._fetch_reasons(unchecked, message.account)
+        unchecked = set(keys.values()).difference(row.get("unsuppressed", ()))
+        if not unchecked:
+            return prepared, {}
+        reasons = self._fetch_reasons(list(unchecked), message.account)
         refused = {}
         for address, key in keys.items():
             reason = reasons.get(key)

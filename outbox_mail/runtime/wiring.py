@@ -34,7 +34,7 @@ from outbox_mail.mail.providers.config import load_provider_config
 from outbox_mail.mail.routes import ProviderRoutes
 from outbox_mail.mail.secrets.keys import parse_encryption_keys
 from outbox_mail.mail.staging_safeguards import GuardedProvider, load_staging_restrictions
-from outbox_mail.mail.subscriptions.sending import Subscriptions, fetch_subscription
+from outbox_mail.mail.subscriptions.sending import Subscriptions, fetch_subscriptions
 from outbox_mail.mail.suppression_screen import SCREENED_MAIL, SuppressionScreen
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.inventory import TemplateInventory
@@ -58,6 +58,7 @@ from outbox_mail.outbox.deliver.circuit_breakers import CircuitBreakers
 from outbox_mail.outbox.deliver.claimed_row import ClaimedMessage
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline, SendTimeouts
 from outbox_mail.outbox.deliver.dispatch import Dispatcher
+from outbox_mail.outbox.deliver.group_commit import GroupCommit
 from outbox_mail.outbox.deliver.recorder import RetryScheduler
 from outbox_mail.outbox.deliver.retry import RetryPolicy
 from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
@@ -148,7 +149,9 @@ def build_email_delivery(
         template_hook=settings.template_hook,
         template_grace_seconds=settings.template_grace_seconds,
         requires_sender=is_sender_missing(settings, (provider.name for provider in providers)),
-        subscriptions=Subscriptions(partial(fetch_subscription, database), settings.unsubscribe_url),
+        subscriptions=Subscriptions(
+            GroupCommit(partial(fetch_subscriptions, database)).submit, settings.unsubscribe_url
+        ),
         outbox=SCREENED_MAIL,
     )
     return DeliveryPipeline(

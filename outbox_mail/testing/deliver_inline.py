@@ -15,7 +15,8 @@ from outbox_mail.errors import DeliveryError, UsageError
 from outbox_mail.mail.channel import MailChannel
 from outbox_mail.mail.message import Message
 from outbox_mail.mail.providers.memory import MemoryProvider
-from outbox_mail.mail.subscriptions.sending import Subscriptions, fetch_subscription
+from outbox_mail.mail.subscriptions.links import SubscriptionKey
+from outbox_mail.mail.subscriptions.sending import Subscriptions, fetch_subscriptions
 from outbox_mail.outbox.db.pool import Database
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.provider import Deadline
@@ -101,9 +102,9 @@ class InlineDelivery:
         ]
 
     def _deliver_from_postgresql(self, written: list[RecordedRow], change: _TimeChange) -> list[_Failure]:
-        def find_subscription(key: Mapping[str, str]) -> tuple[str, bool]:
+        def find_subscription(key: SubscriptionKey) -> tuple[str, bool]:
             self._record.subscriptions.record_use(written[0].database_url, key)
-            return fetch_subscription(delivery.database, key)
+            return fetch_subscriptions(delivery.database, [key])[0]
 
         delivery = _build_delivery(written[0].build_settings(self._settings), find_subscription)
         providers = dict.fromkeys(delivery.dispatch.providers, self._provider)
@@ -175,7 +176,7 @@ class InlineDelivery:
 
 
 def _build_delivery(
-    settings: Settings, find_subscription: Callable[[Mapping[str, str]], tuple[str, bool]]
+    settings: Settings, find_subscription: Callable[[SubscriptionKey], tuple[str, bool]]
 ) -> DeliveryPipeline:
     """Build a worker's pipeline that waits for neither a deploy nor an operator."""
     delivery = build_email_delivery(settings, Signals(), process="test")

@@ -226,6 +226,42 @@ RETURNING
       AND (pg_column_size(m.parameters) > 250000 OR pg_column_size(m.parameters #> '{}') > 250000)
     THEN pg_column_size(m.parameters #> '{}')
   END AS deferred_bytes,
+  ARRAY(
+    SELECT r.address
+    FROM
+      (
+        SELECT
+          lower(
+            btrim(
+              split_part(
+                unnest(
+                  string_to_array(
+                    concat_ws(
+                      chr(10),
+                      array_to_string(m."to", chr(10)),
+                      array_to_string(m.cc, chr(10)),
+                      array_to_string(m.bcc, chr(10))
+                    ),
+                    chr(10)
+                  )
+                ),
+                '<',
+                '-1'::integer
+              ),
+              '> '
+            ) COLLATE "C"
+          ) COLLATE "default" AS address
+      ) r
+    WHERE
+      r.address <> ''
+      AND NOT EXISTS (
+        SELECT
+        FROM email_suppressions s
+        WHERE s.address IN (r.address, (coalesce(m.account || chr(31), '') || r.address))
+        OFFSET 0
+      )
+    LIMIT 500
+  ) AS unsuppressed,
   extract(epoch FROM now() - greatest(m.due_at, m.created_at))::float8 AS waited_seconds,
   extract(epoch FROM now() - greatest(m.created_at, m.send_at))::float8 AS age_seconds,
   m.account,

@@ -10,7 +10,12 @@ from outbox_mail.config.unsubscribe_url import normalize_unsubscribe_url
 from outbox_mail.errors import ConfigurationError, InvalidRequestError
 from outbox_mail.mail.addresses.recipient import Recipient
 from outbox_mail.mail.categories import validate_category
-from outbox_mail.mail.subscriptions.links import FIND_OR_CREATE_SQL, identify_recipient
+from outbox_mail.mail.subscriptions.links import (
+    FIND_OR_CREATE_SQL,
+    SubscriptionKey,
+    build_link_parameters,
+    identify_recipient,
+)
 from outbox_mail.outbox.own_names import Account, validate_optional_account
 from outbox_mail.outbox.write.current_account import NoAccount, resolve_selected_account
 from outbox_mail.outbox.write.drivers import Rows, Statement
@@ -163,6 +168,6 @@ def _read_categories(sql: str, parameters: dict[str, str]) -> Generator[Statemen
 
 def _read_link(key: dict[str, str]) -> Generator[Statement, Rows, str]:
     page_url = read_page_url()
-    statement = Statement(FIND_OR_CREATE_SQL, key)
-    [(token, _)] = (yield statement) or (yield statement)
+    statement = Statement(FIND_OR_CREATE_SQL, build_link_parameters([SubscriptionKey(**key)]))
+    [(*_, token, _)] = (yield statement) or (yield statement)
     return f"{page_url}{token}"

@@ -1,7 +1,7 @@
 """Checks the recipient's choice when an email with a category is sent, and gives the email a way to unsubscribe."""
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -10,7 +10,12 @@ from outbox_mail.errors import ComposeError, DatabaseUnavailableError, DeliveryE
 from outbox_mail.mail.categories import require_one_recipient, validate_category
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.message import ESSENTIAL_TAG, Message
-from outbox_mail.mail.subscriptions.links import FIND_OR_CREATE_SQL, identify_recipient
+from outbox_mail.mail.subscriptions.links import (
+    FIND_OR_CREATE_SQL,
+    SubscriptionKey,
+    build_link_parameters,
+    identify_recipient,
+)
 from outbox_mail.mail.templates.manifest import Manifest
 from outbox_mail.outbox.db.pool import Database
 
@@ -21,8 +26,8 @@ _URL_IN_HEADER: Final = re.compile(r"<([^<>]+)>")
 class Subscriptions(NamedTuple):
     """What a worker needs for email that has a category."""
 
-    find: Callable[[Mapping[str, str]], tuple[str, bool]]
-    """Returns the token for an address, account and category, and whether the person has unsubscribed."""
+    find: Callable[[SubscriptionKey], tuple[str, bool]]
+    """Returns a subscription's token, and whether the person has unsubscribed."""
     page_url: str
     """The value of ``OUTBOX_MAIL_UNSUBSCRIBE_URL``, which may be empty."""
 
@@ -39,19 +44,22 @@ class Subscriptions(NamedTuple):
         return f"{self.page_url}{token}" if self.page_url else None
 
 
-def fetch_subscription(database: Database, key: Mapping[str, str]) -> tuple[str, bool]:
-    """Return a subscription's token, which is created if it is new, and whether the person has unsubscribed."""
+def fetch_subscriptions(database: Database, keys: Sequence[SubscriptionKey]) -> list[tuple[str, bool]]:
+    """Return each subscription's token, which is created if it is new, and whether the person has unsubscribed."""
+    found: dict[tuple[str, ...], tuple[str, bool]] = {}
     try:
         with database.connection() as connection:
-            rows = connection.execute(FIND_OR_CREATE_SQL, key).fetchall()
-            [(token, is_unsubscribed)] = rows or connection.execute(FIND_OR_CREATE_SQL, key).fetchall()
+            for _ in range(2):
+                if missing := [key for key in keys if key not in found]:
+                    rows = connection.execute(FIND_OR_CREATE_SQL, build_link_parameters(missing))
+                    found |= {tuple(key): (token, is_unsubscribed) for *key, token, is_unsubscribed in rows}
     except DatabaseUnavailableError:
         raise DeliveryError(
             "suppressions_unavailable",
             "the recipient's choices could not be read. The message will be retried",
             error_class=ErrorClass.UNAVAILABLE,
         ) from None
-    return token, is_unsubscribed
+    return [found[key] for key in keys]
 
 
 def add_unsubscribe_headers(message: Message, link: str | None, content: RenderedContent | None = None) -> Message:
@@ -104,11 +112,11 @@ def _get_headers(message: Message) -> Mapping[str, str]:
     return message.headers
 
 
-def _identify_subscription(message: Message) -> dict[str, str]:
+def _identify_subscription(message: Message) -> SubscriptionKey:
     recipients = [*message.to, *message.cc, *message.bcc]
     try:
         category = validate_category(message.category)
         require_one_recipient(len(recipients))
     except InvalidRequestError as error:
         raise ComposeError("invalid_category", str(error)) from None
-    return {"address": identify_recipient(str(recipients[0])), "account": message.account or "", "category": category}
+    return SubscriptionKey(identify_recipient(str(recipients[0])), message.account or "", category)

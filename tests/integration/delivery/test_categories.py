@@ -341,3 +341,18 @@ def test_commands_show_no_failure(connection, send):
     steps = [entry.what for entry in build_timeline(connection, stopped).events]
     assert steps[-1] == "unsubscribed"
     assert not any("fail" in step for step in steps)
+
+
+def test_concurrent_emails_get_their_own_links(connection, start_worker, sink):
+    readers = [f"r{number % 30}@example.com" for number in range(60)]
+    unsubscribe(connection, readers[7], "newsletter")
+    ids = enqueue_many(connection, [{"to": each, "template": "NEWS", "category": "newsletter"} for each in readers])
+    workers = [start_worker(), start_worker()]
+    with ThreadPoolExecutor(12) as threads:
+        # A person's emails are sent in order, so the second ones wait for the first.
+        for half in (ids[:30], ids[30:]):
+            list(threads.map(lambda id_: workers[id_.int % 2].deliver(id_), half))
+
+    assert len(sink.accepted) == 58
+    for mail in sink.accepted:
+        assert get_unsubscribe_url(connection, mail.recipients[0], "newsletter").encode() in mail.data
