@@ -42,8 +42,8 @@ from outbox_mail.mail.sender_domains import SenderDomains
 from outbox_mail.mail.staging_safeguards import StagingRestrictions
 from outbox_mail.mail.subscriptions.sending import (
     Subscriptions,
-    add_unsubscribe_headers,
-    find_unsubscribe_url,
+    choose_header_link,
+    find_callers_link,
     is_optional,
 )
 from outbox_mail.mail.template_rollout import TemplateRollout
@@ -154,16 +154,16 @@ class MailChannel:
             parameters = decrypt_parameters(message.id, parameters, self.keys)
         if message.template in PRERENDERED_NAMES:
             content = self._load_prerendered_content(message, parameters)
-            message = add_unsubscribe_headers(message, link, content)
+            link = choose_header_link(message, link, content)
             values = parameters
             attachments: Sequence[LoadedAttachment] = ()
             manifest = self.templates.get_manifest(message.template)
             placeholders: Mapping[str, Any] = build_placeholders(manifest, 1, parameters)
         else:
-            message = add_unsubscribe_headers(message, link)
+            link = choose_header_link(message, link)
             types = decrypt_parameter_types(message.id, message.parameter_types, self.keys)
             values = restore_parameters(parameters, types)
-            content = self._render(message, values)
+            content = self._render(message, values, link or find_callers_link(message))
             if content.template_snapshot is not None:
                 self.queue_snapshot(content.template_snapshot)
             body_bytes = len(content.text or "") + len(content.html or "")
@@ -186,6 +186,7 @@ class MailChannel:
             staging=self.staging,
             is_optional=is_optional(message, content, manifest),
             visible_subject=subject,
+            unsubscribe_url=link,
         )
         self._check_sender(mail.envelope_sender)
         if content.envelope_sender is not None:
@@ -257,10 +258,11 @@ class MailChannel:
             mail = replace(mail, tags=[tag for tag in message.tags if tag != ESSENTIAL_TAG], tracking=tracking)
         return mail
 
-    def _render(self, message: Message, values: Mapping[str, Any]) -> RenderedContent:
+    def _render(self, message: Message, values: Mapping[str, Any], unsubscribe_url: str | None) -> RenderedContent:
         """Render the current template or, for the copy of a sent email, the version that the original used."""
         if message.template_version is None:
-            return TemplateRollout(self.templates, self.database, self.template_grace_seconds).render(message, values)
+            rollout = TemplateRollout(self.templates, self.database, self.template_grace_seconds)
+            return rollout.render(message, values, unsubscribe_url)
         schema_version = message.schema_version
         sent = self._get_sent_template(message.template_version)
         content = sent.templates.render(
@@ -268,7 +270,7 @@ class MailChannel:
             values,
             locale=message.locale,
             schema_version=schema_version,
-            unsubscribe_url=find_unsubscribe_url(message),
+            unsubscribe_url=unsubscribe_url,
         )
         # A parameter may have become sensitive since the original was sent.
         placeholders = build_placeholders(self.get_manifest(message), schema_version, values)

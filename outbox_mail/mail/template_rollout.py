@@ -15,7 +15,6 @@ from outbox_mail.errors import WAITING_FOR_TEMPLATE, DatabaseUnavailableError, E
 from outbox_mail.mail.compose.content import RenderedContent
 from outbox_mail.mail.message import Message
 from outbox_mail.mail.outbox import MAIL
-from outbox_mail.mail.subscriptions.sending import find_unsubscribe_url
 from outbox_mail.mail.templates import Templates
 from outbox_mail.mail.templates.inventory import UNVERSIONED, find_schema_version
 from outbox_mail.mail.templates.names import is_template_name
@@ -56,7 +55,9 @@ class TemplateRollout:
     grace_seconds: float
     """The time for which a new email waits for a template or schema version that no running worker has."""
 
-    def render(self, message: Message, parameters: Mapping[str, Any]) -> RenderedContent:
+    def render(
+        self, message: Message, parameters: Mapping[str, Any], unsubscribe_url: str | None = None
+    ) -> RenderedContent:
         """Render the email. Raise ``TemplateError``, with the code ``waiting_for_template`` if the email must wait."""
         # An unversioned template accepts parameters of any version, although they may be meant for its successor.
         if message.schema_version > 1 and find_schema_version(self.templates, message.template) == UNVERSIONED:
@@ -68,7 +69,7 @@ class TemplateRollout:
                 locale=message.locale,
                 schema_version=message.schema_version,
                 is_urgent=message.priority == Priority.HIGH,
-                unsubscribe_url=find_unsubscribe_url(message),
+                unsubscribe_url=unsubscribe_url,
             )
         except TemplateError as error:
             if error.code in _MISSING_CODES and is_template_name(message.template):

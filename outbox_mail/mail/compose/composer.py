@@ -44,6 +44,7 @@ def compose(
     staging: StagingRestrictions | None = None,
     is_optional: bool = False,
     visible_subject: str | None = None,
+    unsubscribe_url: str | None = None,
 ) -> ComposedEmail:
     """Build and return the complete MIME email for a message. The same inputs always produce the same bytes.
 
@@ -73,6 +74,8 @@ def compose(
     Otherwise the address is encoded as ASCII (RFC 6857), so that the other recipients' servers need no SMTPUTF8
     support.
 
+    ``unsubscribe_url`` must be a valid URL. It adds the two headers of RFC 8058.
+
     With ``dkim``, the email is signed with the From domain's keys. The ``staging`` restrictions may redirect the email
     and its replies to other recipients.
 
@@ -91,6 +94,8 @@ def compose(
     bcc = _parse_addresses("bcc", message.bcc, "invalid_recipient")
     subject = content.subject
     headers = _validate_headers(message.headers)
+    if unsubscribe_url is not None:
+        headers |= {"List-Unsubscribe": f"<{unsubscribe_url}>", "List-Unsubscribe-Post": "List-Unsubscribe=One-Click"}
     reply_to = _resolve_reply_to(message, content)
     if staging is not None:
         (to, cc, bcc), redirect_headers = staging.redirect_recipients(to, cc, bcc)

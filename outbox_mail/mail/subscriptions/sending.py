@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from typing import Final, NamedTuple
 
 from outbox_mail.constants import UNSUBSCRIBED_CODE, Priority
@@ -62,13 +61,13 @@ def fetch_subscriptions(database: Database, keys: Sequence[SubscriptionKey]) -> 
     return [found[key] for key in keys]
 
 
-def add_unsubscribe_headers(message: Message, link: str | None, content: RenderedContent | None = None) -> Message:
-    """Return the email with the RFC 8058 headers for our link, if it has a category and no header of the caller's.
+def choose_header_link(message: Message, link: str | None, content: RenderedContent | None = None) -> str | None:
+    """Return our link for the RFC 8058 headers, or None if the email has no category or has the caller's own header.
 
     ``content`` is that of a prerendered email. Raises ``ComposeError`` if the email would have no way to unsubscribe.
     """
     if message.category is None or _has_header(message, content):
-        return message
+        return None
     if link is None:
         raise ComposeError(
             "unsubscribe_url_missing",
@@ -76,16 +75,14 @@ def add_unsubscribe_headers(message: Message, link: str | None, content: Rendere
             "The email is then sent",
             error_class=ErrorClass.OPERATOR,
         )
-    others = {name: value for name, value in _get_headers(message).items() if name.lower() != f"{_HEADER}-post"}
-    ours = {"List-Unsubscribe": f"<{link}>", "List-Unsubscribe-Post": "List-Unsubscribe=One-Click"}
-    return replace(message, headers=others | ours)
+    return link
 
 
-def find_unsubscribe_url(message: Message) -> str | None:
+def find_callers_link(message: Message) -> str | None:
     """Return the link in ``List-Unsubscribe`` if the email has a category. A web page is preferred to an address."""
-    if message.category is None:
+    if message.category is None or not isinstance(message.headers, Mapping):
         return None
-    header = next((value for name, value in _get_headers(message).items() if name.lower() == _HEADER), "")
+    header = next((value for name, value in message.headers.items() if name.lower() == _HEADER), "")
     urls: list[str] = _URL_IN_HEADER.findall(str(header))
     return min(urls, key=lambda url: not url.lower().startswith("http"), default=None)
 
@@ -102,14 +99,6 @@ def _has_header(message: Message, content: RenderedContent | None) -> bool:
     if content and any(name.lower() == _HEADER for name, _ in content.raw_headers):
         return True
     return isinstance(message.headers, Mapping) and _HEADER in map(str.lower, message.headers)
-
-
-def _get_headers(message: Message) -> Mapping[str, str]:
-    if message.headers is None:
-        return {}
-    if not isinstance(message.headers, Mapping):
-        raise ComposeError("invalid_header", "headers: must be a JSON object. Correct the row and requeue the message")
-    return message.headers
 
 
 def _identify_subscription(message: Message) -> SubscriptionKey:

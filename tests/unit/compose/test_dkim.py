@@ -27,7 +27,6 @@ from outbox_mail.mail.compose import LoadedAttachment, RenderedContent, compose
 from outbox_mail.mail.compose.dkim import DkimKeyRing, compute_relaxed_body_hash
 from outbox_mail.mail.compose.dkim_keys import load_dkim_keys
 from outbox_mail.mail.providers.base import ComposedEmail
-from outbox_mail.mail.subscriptions.sending import add_unsubscribe_headers
 from outbox_mail.testing.sample_rows import build_claimed_message
 
 RSA: Final = generate_private_key(65537, 2048)
@@ -150,8 +149,8 @@ def test_signature_survives_normal_relay_changes() -> None:
 
 
 def test_signature_covers_the_one_click_headers():
-    message = add_unsubscribe_headers(build_claimed_message(category="newsletter"), f"https://x.test/u/{'a' * 32}")
-    data = compose_email(headers=message.headers).data
+    options = {"default_sender": "shop@x.test", "message_id_domain": "", "dkim": DkimKeyRing(KEYS)}
+    data = compose(build_claimed_message(), CONTENT, (), unsubscribe_url=f"https://x.test/u/{'a' * 32}", **options).data
     assert verify_signatures(data) == [True, True]
     for old, new in ((b"/u/a", b"/u/b"), (b"=One-Click", b"=Two-Click")):
         assert verify_signatures(data.replace(old, new)) == [False, False]
