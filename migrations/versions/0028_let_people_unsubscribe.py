@@ -13,6 +13,8 @@ depends_on = None
 # The table exists if it was created from the metadata, or if this revision runs again after a function was lost.
 CREATE_TABLE = """\
 DO $$
+DECLARE
+    command text;
 BEGIN
     IF to_regclass('email_subscriptions') IS NOT NULL THEN
         RETURN;
@@ -32,6 +34,20 @@ BEGIN
     COMMENT ON COLUMN email_subscriptions.account IS 'The account that sends the category; empty if there is none';
     COMMENT ON COLUMN email_subscriptions.token IS 'The secret at the end of the link';
     COMMENT ON COLUMN email_subscriptions.unsubscribed_at IS 'When the person unsubscribed; NULL if subscribed';
+
+    -- Erasure, exports and searches read this table with the suppressions, and cannot wait for the role script.
+    -- A role that only reads the suppressions does not get the token.
+    FOR command IN
+        SELECT 'GRANT ' || CASE WHEN bool_or(privilege_type = 'INSERT') THEN string_agg(privilege_type, ', ')
+            ELSE 'SELECT (address, account, category, unsubscribed_at, created_at)' END
+            || ' ON email_subscriptions TO ' || grantee::regrole::text
+        FROM pg_class, aclexplode(relacl)
+        WHERE oid = to_regclass('email_suppressions') AND grantee NOT IN (0, relowner)
+            AND privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE')
+        GROUP BY grantee HAVING bool_or(privilege_type = 'SELECT')
+    LOOP
+        EXECUTE command;
+    END LOOP;
 END $$"""
 
 # A table may be missing, or already have its column, for the reasons given in revision 0017.
