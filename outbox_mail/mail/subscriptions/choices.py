@@ -98,7 +98,14 @@ def resubscribe(
     *,
     account: Account | NoAccount | str | int | UUID | None = None,
 ) -> None:
-    """Undo ``unsubscribe()`` or a click, with the same arguments. It removes no suppression, and emits no event."""
+    """Undo ``unsubscribe()`` or a click. It removes no suppression, and emits no event.
+
+    Args:
+        handle: As in ``enqueue()``.
+        address: As in ``get_unsubscribed_categories()``.
+        category: As in ``enqueue()``.
+        account: As in ``get_unsubscribed_categories()``.
+    """
     run_statements(handle, _read_categories(_RESUBSCRIBE_SQL, _identify_subscription(address, category, account)))
 
 
@@ -123,7 +130,11 @@ def get_unsubscribe_url(
 ) -> str:
     """Return a person's unsubscribe link, for a body that the application renders itself.
 
-    It takes the arguments of ``unsubscribe()``. A new link works once the transaction of ``handle`` has committed.
+    Args:
+        handle: As in ``enqueue()``. A new link works once its transaction has committed.
+        address: As in ``get_unsubscribed_categories()``.
+        category: As in ``enqueue()``.
+        account: As in ``get_unsubscribed_categories()``.
 
     Raises:
         ConfigurationError: ``OUTBOX_MAIL_UNSUBSCRIBE_URL`` is missing or invalid.

@@ -49,7 +49,7 @@ class DestinationReport:
     """The active or next maintenance window."""
     error: str | None
     """The configuration error that a worker would raise, if any."""
-    missed_own_types: Sequence[str] = ()
+    missed_failure_types: Sequence[str] = ()
     """The outbox's own events that the destination seems to expect, but does not name."""
 
 
@@ -88,8 +88,8 @@ def check_destinations_file(
         renames = find_possible_renames(connection, {item.name: item.events for item in checked})
         warnings += [f"{rename.description}. {rename.advice}" for rename in renames]
     for item in checked:
-        if item.missed_own_types:
-            missed = " or ".join(item.missed_own_types)
+        if item.missed_failure_types:
+            missed = " or ".join(item.missed_failure_types)
             warnings.append(f"{item.name} does not receive {missed}. No wildcard matches it, so add it to events")
     return DestinationsFileReport(
         file.source,

@@ -148,7 +148,7 @@ class SupportTests(TestCase):
         execute("UPDATE email_messages SET status = 'SENT', sent_at = now()")
         execute(
             """INSERT INTO email_feedback (provider, event_key, message_id, recipient, kind, received_at)
-                VALUES ('ses', '1', %s, 'ali@example.org', 'hard_bounce', clock_timestamp())""",
+                VALUES ('ses', '1', %s, 'ayse@example.com', 'hard_bounce', clock_timestamp())""",
             self.invoice,
         )
 
