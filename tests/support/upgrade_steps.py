@@ -6,7 +6,7 @@ REMOVED_NAMES = (
     # The launcher, which ``outbox-mail dev`` replaces.
     r"testing\.dev(\.\w+)?",
     # A complaint stops only optional email.
-    r"MessageRequest:essential",
+    r"(MessageRequest|django\.EmailBackend):essential",
     # Aliases of former names, which the manual mentions only in other senses.
     r"operations\.doctor\.examine\.examine",
     r".*\.(Deadline:(require|share)|OutgoingEvent:received|Mailbox:header|HeaderError:place|(Manifests|Signals):of)",

@@ -282,6 +282,8 @@ RETURNING
       r.address <> ''
       AND NOT EXISTS (
         SELECT
+        -- Return the recipients that are not suppressed, which saves a query for most emails. OFFSET 0 keeps this a
+        -- lookup of one address, instead of a join that may read the whole list.
         FROM email_suppressions s
         WHERE s.address IN (r.address, (coalesce(m.account || chr(31), '') || r.address))
         OFFSET 0

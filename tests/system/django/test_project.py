@@ -291,9 +291,9 @@ connection.cursor().execute("INSERT INTO email_suppressions VALUES ('ayse@exampl
 User.objects.create_user("ayse", "ayse@example.com", "old")
 assert Client().post("/accounts/password_reset/", dict(email="ayse@example.com")).status_code == 302
 {examples}
-invoice = mail.EmailMessage("Invoice 7", "Your invoice is due", to=["ayse@example.com"])
-invoice.outbox_options = dict(sensitive=False, entity=("invoice", 7))
-invoice.send()""")
+offer = mail.EmailMessage("Offer 7", "Everything must go", to=["ayse@example.com"])
+offer.outbox_options = dict(priority="bulk", entity=("offer", 7))
+offer.send()""")
     query = "SELECT template, entity_type, status, error_code FROM email_messages ORDER BY created_at"
 
     with Sink() as sink, psycopg.connect(manage.environ["SHOP_DATABASE_URL"], autocommit=True) as connection:
@@ -306,10 +306,10 @@ invoice.send()""")
 
         assert connection.execute(query).fetchall() == [
             ("outbox_mail/ready_made", None, "SENT", None),
-            ("outbox_mail/ready_made_readable", "order", "FAILED", "suppressed"),
-            ("outbox_mail/ready_made_readable", "invoice", "FAILED", "suppressed"),
+            ("outbox_mail/ready_made_readable", "order", "SENT", None),
+            ("outbox_mail/ready_made_readable", "offer", "FAILED", "suppressed"),
         ]
-        assert [b"/accounts/reset/" in mail.data for mail in sink.accepted] == [True]
+        assert sorted(b"/accounts/reset/" in mail.data for mail in sink.accepted) == [False, True]
 
 
 def test_error_reports_reach_admins_without_the_database(manage: ManageCommand) -> None:
