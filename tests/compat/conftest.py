@@ -13,6 +13,7 @@ from tests.support.deployment import Deployment
 from tests.support.release_environment import prepare_environment
 from tests.support.releases import PREVIOUS_VERSION, RELEASES, check_out, deploy_release
 from tests.support.separate_schema import reinstall_in_public
+from tests.support.tiers import defer_further_cases
 
 
 @pytest.fixture(scope="session")
@@ -34,7 +35,8 @@ def _install_where_releases_did(request: pytest.FixtureRequest) -> None:
             owner.execute(build_roles_sql().encode())
 
 
-@pytest.fixture(params=list(RELEASES))
+# The oldest release's data passes through every migration.
+@pytest.fixture(params=defer_further_cases([PREVIOUS_VERSION, *list(RELEASES)[:-1]], keep=2))
 def each_release(request: pytest.FixtureRequest, checkout_of: Callable[[str], Path]) -> Path:
     """A checkout of each release in turn, for tests of its data."""
     return checkout_of(request.param)

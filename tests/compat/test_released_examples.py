@@ -52,6 +52,7 @@ def test_example_passes_its_own_tests(checkout: Path, postgres: PostgresServer, 
     run_module(checkout / f"examples/with_{name}", "pytest", *options, **variables)
 
 
+@pytest.mark.release
 def test_demo_delivers_every_email_and_event(checkout: Path, tmp_path: Path) -> None:
     options = ("--orders=20", "--exit", "--json", "--deadline=240", f"--folder={tmp_path}")
 

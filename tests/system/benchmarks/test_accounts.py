@@ -10,6 +10,7 @@ from outbox_mail.testing.waiting import wait_until
 
 
 @pytest.mark.parametrize("channel", ["email", "events"])
+@pytest.mark.release
 def test_probes_arrive_and_a_rejected_account_is_held(channel: str) -> None:
     size = accounts.Size(healthy=2, hanging=0, rejected=1, throttled=0, rows=20, probes=1)
 
@@ -20,6 +21,7 @@ def test_probes_arrive_and_a_rejected_account_is_held(channel: str) -> None:
 
 
 @pytest.mark.parametrize("channel", ["email", "events"])
+@pytest.mark.release
 def test_probes_arrive_beside_a_hanging_host(channel: str) -> None:
     assert 0 < accounts.measure_hanging_host("run", channel, accounts.Size(stranded=30, probes=3)) < math.inf
 

@@ -2,11 +2,14 @@
 
 from pathlib import Path
 
+import pytest
+
 from benchmarks.application import BASELINE_COMMIT, start_busy_worker
 from benchmarks.version_comparison import Version, export_commit
 from outbox_mail.testing.waiting import wait_until
 
 
+@pytest.mark.release
 def test_busy_worker_records_the_wait_of_a_task(tmp_path: Path) -> None:
     export_commit(BASELINE_COMMIT, tmp_path / "source")
     version = Version("baseline", tmp_path / "source", tmp_path / "imports.log")

@@ -21,6 +21,7 @@ def installation() -> Iterator[ceiling.Installation]:
         yield started
 
 
+@pytest.mark.release
 def test_workers_that_update_one_row_miss_the_lock_target(installation: ceiling.Installation) -> None:
     installation.connection.execute(SERIALIZE_CLAIMS)
     workload = ceiling.SINGLE._replace(mails=50)

@@ -9,6 +9,7 @@ from benchmarks.infrastructure import ROOT
 from benchmarks.version_comparison import Version
 
 
+@pytest.mark.release
 def test_installation_is_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idle, "_QUIET_SECONDS", 0.1)
 

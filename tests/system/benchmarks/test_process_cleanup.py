@@ -7,6 +7,8 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
+
 from benchmarks.infrastructure import ROOT
 from outbox_mail.testing.waiting import wait_until
 
@@ -33,6 +35,7 @@ def read_process_state(pid: int) -> str:
     return ""
 
 
+@pytest.mark.release
 def test_killed_benchmark_leaves_no_processes(tmp_path: Path) -> None:
     environment = os.environ | {"TMPDIR": str(tmp_path)}
     with subprocess.Popen([sys.executable, "-c", HOLDS], cwd=ROOT, env=environment, stdout=subprocess.PIPE) as process:

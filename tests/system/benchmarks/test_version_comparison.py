@@ -17,6 +17,7 @@ from tests.support.releases import PREVIOUS_VERSION, RELEASES
 RELEASE = RELEASES[PREVIOUS_VERSION]
 
 
+@pytest.mark.release
 def test_release_runs_its_own_code(tmp_path: Path) -> None:
     if subprocess.run(["git", "-C", ROOT, "cat-file", "-e", RELEASE], capture_output=True, check=False).returncode:
         pytest.skip(f"{RELEASE} is not in this checkout's history")
@@ -40,6 +41,7 @@ def test_unknown_commit_is_a_usage_error(name: str, commit: str, capsys: pytest.
     assert f"{commit!r} is not a commit" in capsys.readouterr().err
 
 
+@pytest.mark.release
 def test_enqueue_is_compared_with_a_release() -> None:
     if subprocess.run(["git", "-C", ROOT, "cat-file", "-e", RELEASE], capture_output=True, check=False).returncode:
         pytest.skip(f"{RELEASE} is not in this checkout's history")

@@ -13,6 +13,7 @@ from outbox_mail.mail.providers.registry import provider_from_url
 from outbox_mail.testing.apis import postmark
 from outbox_mail.testing.apis import server as api
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SmtpStep
+from tests.support.tiers import defer_further_cases
 
 HOUR = 3600
 ROWS = int(os.environ.get("OUTAGE_ROWS", "40"))
@@ -78,7 +79,7 @@ def simulate_one_hour_outage(harness, count, recover):
     return dict(harness.connection.execute("SELECT status, count(*) FROM email_messages GROUP BY status").fetchall())
 
 
-@pytest.mark.parametrize("count", [1, ROWS])
+@pytest.mark.parametrize("count", defer_further_cases([ROWS, 1], keep=1))
 @pytest.mark.parametrize("fault", SMTP.values(), ids=SMTP.keys())
 def test_smtp_outage_fails_no_email(harness, fault, count):
     fault.struck = 0
@@ -88,7 +89,7 @@ def test_smtp_outage_fails_no_email(harness, fault, count):
     assert statuses["SENT"] >= min(count, 100)
 
 
-@pytest.mark.parametrize("count", [1, ROWS])
+@pytest.mark.parametrize("count", defer_further_cases([ROWS, 1], keep=1))
 @pytest.mark.parametrize("fault", HTTP.values(), ids=HTTP.keys())
 def test_api_outage_fails_no_email(harness, fault, count):
     with http_down(harness, fault) as recover:

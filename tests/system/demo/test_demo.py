@@ -101,6 +101,7 @@ class BackgroundDemo:
 
 
 @pytest.mark.parametrize("output", ["^Starting", "^orders 0 "], ids=["during startup", "before the first order"])
+@pytest.mark.release
 def test_demo_that_checked_no_email_does_not_report_success(tmp_path: Path, output: str) -> None:
     folder = tmp_path / "demo"
     with BackgroundDemo(folder, "--orders", "10", "--rate", "0.001", "--exit", "--no-broker") as demo:

@@ -150,7 +150,7 @@ def test_events_stay_in_order_when_receivers_fail_and_processes_die(cluster: Clu
     assert events.replaced > 0
 
 
-@pytest.mark.parametrize("names", defer_further_cases(TOGETHER, keep=3), ids=" and ".join)
+@pytest.mark.parametrize("names", defer_further_cases(TOGETHER, keep=1), ids=" and ".join)
 def test_service_recovers_from_concurrent_faults(cluster: Cluster, names: Sequence[str]) -> None:
     faults = {fault.name: fault for fault in FAULTS}
     assert_recovers(cluster, [faults[name] for name in names])

@@ -186,6 +186,7 @@ def test_lost_responses_create_no_duplicates(
     assert {method for method, _ in proxy.lost} == proxy.lossy_methods
 
 
+@pytest.mark.release
 def test_killed_worker_creates_no_duplicates(
     deployment: Deployment, tryton: Tryton, proxy: LossyProxy, shop: Shop
 ) -> None:
@@ -208,6 +209,7 @@ def test_killed_worker_creates_no_duplicates(
     assert deployment.query("SELECT reap_count FROM outbox_event_deliveries") == [(1,)] * 3
 
 
+@pytest.mark.release
 def test_first_orders_follow_their_customers_despite_timeouts_and_a_killed_worker(
     deployment: Deployment, tryton: Tryton, proxy: LossyProxy, shop: Shop
 ) -> None:
@@ -276,6 +278,7 @@ def test_events_that_tryton_cannot_apply_fail(deployment: Deployment, tryton: Tr
     assert [sale[:2] for sale in tryton.read_sales()] == [("A", "confirmed")]
 
 
+@pytest.mark.release
 def test_application_alone_corrects_a_rejected_customer_order_and_stock_level(
     deployment: Deployment, tryton: Tryton, shop: Shop
 ) -> None:
@@ -362,6 +365,7 @@ def test_nightly_run_and_a_payment_leave_a_clerks_cancellation_alone(
     assert tryton.read_invoices() == shop.list_expected_invoices()
 
 
+@pytest.mark.release
 def test_paid_order_arrives_although_its_product_and_customer_were_archived_in_an_outage(
     deployment: Deployment, tryton: Tryton, shop: Shop
 ) -> None:
