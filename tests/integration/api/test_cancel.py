@@ -326,6 +326,8 @@ def test_refused_copy_is_shown_only_as_a_recipient(api: ApiClient, api_connectio
     assert [each["state"] for each in message["recipients"]] == ["sent", "failed"]
     api_connection.execute(
         """UPDATE email_messages SET status = 'FAILED', sent_at = NULL, failed_at = now(), outcomes =
-            '{"ada@example.com": {"state": "refused", "code": "554"}, "archive@example.com": {"state": "refused"}}'"""
+            '{"ada@example.com": {"state": "refused", "code": "554"}, "archive@example.com": {"state": "refused"}}'
+        WHERE id = %s""",
+        [id_],
     )
     assert api("GET", f"/messages/{id_}").json["error_message"] == "***@example.com: 554"

@@ -169,7 +169,7 @@ def test_links_and_forms_keep_path_prefix(connection: Connection, browse: Browse
 
     assert {f"/ops/mail/{page}" for page in ("style.css", "journal", "person", f"messages/{id_}")} <= seen.keys()
     # These routes accept only POST.
-    forms = ["holds/change", "holds/resume", "selection"]
+    forms = ["holds/change", "holds/resume", "selection", "suppressions/add"]
     forms += [f"messages/{id_}/{action}" for action in ("resend", "parameters", "download")]
     others = {f"/ops/mail/{form}": 405 for form in forms}
     assert {path: status for path, status in seen.items() if status != 200} == others
