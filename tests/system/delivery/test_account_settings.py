@@ -10,6 +10,7 @@ import pytest
 
 from outbox_mail import Account, emit, enqueue, get_email_statuses, get_event_statuses
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.outbox.holds.kinds import HoldKind
 from outbox_mail.outbox.stats.accounts import find_account_delays
 from outbox_mail.testing.apis.server import ApiServer
 from outbox_mail.testing.sink import Fault, FaultAction, Sink, SinkBehaviour, SmtpStep
@@ -179,10 +180,14 @@ def test_hanging_host_gets_half_of_the_threads(platform):
         for number in range(4 * THREADS, 5 * THREADS):
             platform.wait_for("sent", platform.save_and_test(f"hung{number}", healthy.port))
 
-        # The backlog drains once the host answers again.
+        # The backlog drains once the host answers again. An account whose connection failed waits for its probe.
         hang.times = 0
         hanging.drop_connections()
-        platform.deployment.wait_until(lambda: len(hanging.accepted) >= 3 * 3 * THREADS)
+        waiting = f"""SELECT id FROM email_messages m WHERE status <> 'SENT' AND NOT EXISTS (
+            SELECT FROM outbox_holds WHERE kind = '{HoldKind.BREAKER}' AND value = 'account/' || m.account)"""
+        platform.deployment.wait_until(
+            lambda: len(hanging.accepted) >= 3 * THREADS and not platform.deployment.query(waiting)
+        )
 
 
 def test_event_after_connecting_a_store_releases_the_held_events(platform):
