@@ -214,7 +214,7 @@ BEGIN
     END IF;
     ALTER TABLE {table} ADD COLUMN subject text;{comment}
 
-    -- Whoever reads the recipients may read the subject, because running processes read a column as soon as it exists.
+    -- A role that reads the recipients gets the subject, because running processes read a column as soon as it exists.
     FOR command IN
         SELECT 'GRANT ' || privilege_type || ' (subject) ON {table} TO '
             || coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC')

@@ -180,5 +180,9 @@ def _read_categories(sql: str, parameters: dict[str, str]) -> Generator[Statemen
 def _read_link(key: dict[str, str]) -> Generator[Statement, Rows, str]:
     page_url = read_page_url()
     statement = Statement(FIND_OR_CREATE_SQL, build_link_parameters([SubscriptionKey(**key)]))
-    [(*_, token, _)] = (yield statement) or (yield statement)
+    rows = yield statement
+    if not rows:
+        # Another transaction has just created the subscription.
+        rows = yield statement
+    [(_address, _account, _category, token, _is_unsubscribed)] = rows
     return f"{page_url}{token}"

@@ -48,6 +48,7 @@ def fetch_subscriptions(database: Database, keys: Sequence[SubscriptionKey]) -> 
     found: dict[tuple[str, ...], tuple[str, bool]] = {}
     try:
         with database.connection() as connection:
+            # The second try finds the subscriptions that another transaction created during the first.
             for _ in range(2):
                 if missing := [key for key in keys if key not in found]:
                     rows = connection.execute(FIND_OR_CREATE_SQL, build_link_parameters(missing))
