@@ -59,11 +59,11 @@ DO $grants$
 BEGIN
 
 IF to_regclass('outbox_alembic_version') IS NOT NULL THEN
-    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num < '0029') THEN
-        RAISE 'These privileges are for revision 0029 of the outbox. Run outbox-mail migrate first.';
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num < '0030') THEN
+        RAISE 'These privileges are for revision 0030 of the outbox. Run outbox-mail migrate first.';
     END IF;
     -- After a rollback, keep the privileges on the newer schema. The statements below would revoke some.
-    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0029')
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0030')
         AND has_table_privilege('outbox_worker', 'email_messages', 'SELECT') THEN
         RAISE NOTICE 'A newer release has migrated the outbox, so the privileges of the roles were left as they are.';
         RETURN;

@@ -719,6 +719,9 @@ CREATE INDEX outbox_event_deliveries_replacing ON outbox_event_deliveries (id)
   WHERE is_replacing;
 CREATE INDEX outbox_event_deliveries_sent ON outbox_event_deliveries (sent_at)
   WHERE status = 'SENT';
+-- A rejected row of a Sync looks for an earlier change of its kind and account that is unfinished.
+CREATE INDEX outbox_event_deliveries_sync ON outbox_event_deliveries (type, COALESCE(account, ''::text), sent_at, created_at)
+  WHERE status <> 'FAILED' AND starts_with(type, 'sync.');
 -- The poll and the claim look for an unfinished message with the same ordering key.
 CREATE INDEX outbox_event_deliveries_turn ON outbox_event_deliveries (ordering_key, ordering_seq)
   WHERE ordering_key IS NOT NULL AND (status IN ('PENDING', 'SENDING') OR status = 'FAILED' AND blocks);

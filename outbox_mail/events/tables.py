@@ -308,6 +308,15 @@ outbox_event_deliveries: Final = define_outbox_table(
         "created_at",
         postgresql_where=text(f"status <> '{Status.FAILED}'"),
     ),
+    # A Sync asks whether an earlier change of a kind and account is unfinished, or has only just been sent.
+    Index(
+        f"{_DELIVERIES}_sync",
+        "type",
+        text("COALESCE(account, ''::text)"),
+        "sent_at",
+        "created_at",
+        postgresql_where=text(f"status <> '{Status.FAILED}' AND starts_with(type, 'sync.')"),
+    ),
     Index(
         f"{_DELIVERIES}_blocking",
         "destination",

@@ -59,6 +59,9 @@ _PREBUILT_INDEXES: Final = {
     "outbox_events_type_ahead ON outbox_events (type, position) WHERE (routed_at IS NULL) IS FALSE": "0026",
     f"email_messages_addresses_ahead ON email_messages USING gin ({ADDRESS_INDEX_KEY.format(row='')} jsonb_path_ops) "
     f"WITH (fastupdate = off) WHERE {ADDRESS_INDEX_CONDITION.format(row='')}": "0029",
+    "outbox_event_deliveries_sync_ahead ON outbox_event_deliveries "
+    "(type, COALESCE(account, ''::text), sent_at, created_at) "
+    "WHERE status <> 'FAILED' AND starts_with(type, 'sync.')": "0030",
 }
 """The indexes that are built concurrently before migrating, so that building them does not block writes.
 

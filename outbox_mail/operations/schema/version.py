@@ -55,7 +55,9 @@ _OWN_NAMES_VERSION: Final = "0027"
 """The revision from which entities and keys belong to their account."""
 _CATEGORY_VERSION: Final = "0028"
 """The revision that adds ``category`` and the table of subscriptions."""
-LATEST_VERSION: Final = "0029"
+_ADDRESS_VERSION: Final = "0029"
+"""The revision from which emails are found by recipient, and store their subjects."""
+LATEST_VERSION: Final = "0030"
 """The last revision that this release contains, which its services and commands require."""
 LATER_TABLES: Final = {"email_outbox_files": _ATTACHMENTS_VERSION, "email_subscriptions": _CATEGORY_VERSION}
 """Maps each table that is newer than ``TABLES_VERSION`` to the revision that creates it."""
@@ -92,6 +94,9 @@ _HAS_CATEGORY_SQL: Final = """
 _HAS_SUBJECT_SQL: Final = """
     SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(table_name) AND attname = 'subject')
     FROM (VALUES ('email_messages'), ('email_messages_archive')) AS m (table_name)"""
+_HAS_SYNC_DELIVERIES_INDEX_SQL: Final = """
+    SELECT true FROM pg_index JOIN pg_class c ON c.oid = indexrelid
+    WHERE indrelid = to_regclass('outbox_event_deliveries') AND c.relname = 'outbox_event_deliveries_sync'"""
 
 
 def find_newer_revision(applied: Sequence[str]) -> str | None:
@@ -188,6 +193,7 @@ def _find_index_revision(run_query: QueryRunner) -> str:
         _OWN_NAMES_VERSION: all(run_query(_HAS_CATEGORY_SQL)),
         _CATEGORY_VERSION: all(run_query(_HAS_SUBJECT_SQL))
         and any("recipients" in each for each in _read_function_source(run_query, V3_FUNCTION_NAME)),
+        _ADDRESS_VERSION: any(run_query(_HAS_SYNC_DELIVERIES_INDEX_SQL)),
     }
     return next((revision for revision, is_past in is_superseded.items() if not is_past), LATEST_VERSION)
 

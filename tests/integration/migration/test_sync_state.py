@@ -1,4 +1,4 @@
-"""Migration 0023 adds its column with a brief lock, and builds its indexes concurrently."""
+"""Migration 0023 adds its column with a brief lock, and it and 0030 build their indexes concurrently."""
 
 import psycopg
 import pytest
@@ -53,3 +53,24 @@ def test_missing_table_is_recreated_with_the_indexes(connection: Connection, dat
     migrate(database_url)
 
     assert read_validity(connection) == INDEXES
+
+
+@pytest.mark.parametrize("has_version_table", [True, False])
+def test_index_of_sync_deliveries_is_built_without_blocking_writes(
+    connection: Connection, database_url: str, has_version_table: bool
+) -> None:
+    find_index = """SELECT relname, indisvalid FROM pg_index JOIN pg_class ON oid = indexrelid
+        WHERE starts_with(relname, 'outbox_event_deliveries_sync')"""
+    downgrade(database_url, "0029")
+    if not has_version_table:
+        connection.execute("DROP TABLE outbox_alembic_version")
+    with connection.transaction():
+        connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        connection.execute("SELECT 1")
+        with pytest.raises(MigrationError, match="blocked an index build"):
+            migrate(database_url, wait_seconds=0.1)
+    assert connection.execute(find_index).fetchall() == [("outbox_event_deliveries_sync_ahead", False)]
+
+    assert migrate(database_url)[0].id == "0030"
+
+    assert connection.execute(find_index).fetchall() == [("outbox_event_deliveries_sync", True)]
