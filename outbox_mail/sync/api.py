@@ -22,7 +22,7 @@ class Api(ABC):
     search_delay_seconds: float = 5
     """The longest time for which a search may miss a new record."""
     references_per_search: int = 50
-    """The most references to pass to ``search()``."""
+    """The most references to pass to ``search()``, and the most rows to pass to ``match()``."""
     event: ApiEvent
     """The event that is being delivered. It has the ``account`` and an ``idempotency_key``."""
     client: httpx2.Client
@@ -68,10 +68,23 @@ class Api(ABC):
             changes: The fields to write. There is at least one.
         """
 
+    def match(self, kind: str, rows: list[Record]) -> Iterable[tuple[Record, Record]]:  # noqa: ARG002 - for subclasses
+        """Yield a pair of a row and a record for each record that the API already has for one of these new rows.
+
+        It is called before every creation. A matched record keeps its values, receives the row's later changes, and is
+        never deleted. A row that has two records becomes a dead letter. By default, nothing matches.
+
+        Args:
+            kind: The name of the rows' ``Kind``.
+            rows: For each row, its ``"reference"`` and those of its fields that hold no ``Ref``.
+        """
+        return ()
+
     def delete(self, kind: str, record: Record) -> None:  # noqa: ARG002 - for subclasses
         """Delete or archive the record of a deleted row. To keep the record, return without making a request.
 
-        By default, the event becomes a dead letter.
+        It is called only for a record that ``create()`` has returned and that no other row shares. By default, the
+        event becomes a dead letter.
 
         Args:
             kind: The name of the row's ``Kind``.

@@ -5,12 +5,10 @@ its lease, or a batch has the row. Each step saves the state before the request 
 point is repeated safely. No database connection is held during a request.
 """
 
-import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Final
-from uuid import uuid4
+from uuid import NAMESPACE_OID, uuid4, uuid5
 
 import httpx2
 
@@ -26,12 +24,13 @@ from outbox_mail.errors import (
 from outbox_mail.events.destinations.api.event import ApiEvent
 from outbox_mail.events.event import DeliveryDetails, SyncOutcome
 from outbox_mail.events.remote_ids import DELETED
-from outbox_mail.outbox.db.application_database import is_database_unavailable
-from outbox_mail.outbox.quoted_text import build_redactor, iter_strings
-from outbox_mail.sync import state as transitions
+from outbox_mail.sync import transitions
 from outbox_mail.sync.api import Api, Record
 from outbox_mail.sync.batch import Batch
+from outbox_mail.sync.earlier_changes import Judgement, Verdict, judge_rejection
+from outbox_mail.sync.finder import Found, RecordFinder
 from outbox_mail.sync.links import LinkResolver, retry_linking_rows
+from outbox_mail.sync.noted_changes import apply_note, choose_names, is_behind
 from outbox_mail.sync.notes import Note, Reason
 from outbox_mail.sync.progress import (
     StateChange,
@@ -39,27 +38,24 @@ from outbox_mail.sync.progress import (
     change_states,
     correct_late_writes,
     finish_writes,
+    is_rejection,
     may_still_be_running,
 )
-from outbox_mail.sync.records import (
-    build_doubt,
-    build_rejection,
-    fetch_known_record,
-    get_only_record,
-    get_reference,
-    is_valid_id,
-    search_records,
-)
-from outbox_mail.sync.rows import Key, Row, UnsupportedFieldError
+from outbox_mail.sync.records import build_rejection, is_valid_id
+from outbox_mail.sync.row_errors import build_batch_rejection, check_row
+from outbox_mail.sync.rows import Key
 from outbox_mail.sync.snapshots import Snapshot, lock_snapshots
 from outbox_mail.sync.source import Source
-from outbox_mail.sync.state import SyncState
+from outbox_mail.sync.state import Request, SyncState
 from outbox_mail.sync.store import Store, StoreAccessError
-from outbox_mail.text import make_printable
 
 _REREAD_SECONDS: Final = 0.5
 _MAX_DEADLINE_SECONDS: Final = 600
 _LEASE_CHECK_SECONDS: Final = 3
+_MIN_CHECK_SECONDS: Final = 2
+_MAX_CHECK_SECONDS: Final = 15
+"""The limits of the interval at which a provisionally rejected row looks at the earlier changes."""
+_PROVISIONAL_REASON: Final = "The row may conflict with an earlier change, and is tried again when that has arrived"
 _SUPERSEDED_REASON: Final = "The row's remote id changed during the attempt"
 
 
@@ -94,16 +90,17 @@ class _Attempt:
         has_batches = self._source.kinds[self._key.kind].batch_size > 1
         if has_batches and (served_id := self._find_served_id()):
             return SyncOutcome(served_id, is_already_served=True, has_led_batch=False)
-        snapshot, has_led_batch = self._start(), False
+        (snapshot, judgement), has_led_batch = self._start(), False
         if has_batches and self._has_work(snapshot):
-            self._check_row(snapshot)
-            if Batch(self._source, self._api, self._key, self._delivery, self._deadline_seconds).run(snapshot):
+            check_row(self._source, self._key, snapshot)
+            batch = Batch(self._source, self._api, self._key, self._delivery, self._deadline_seconds)
+            if batch.run(snapshot, judgement.arrived_at):
                 self._has_used_api = has_led_batch = True
-                snapshot = self._start()
-        record_id = snapshot.state.record_id
+                snapshot, _ = self._start()
+        record_id = snapshot.state.record.id
         if self._has_work(snapshot):
             self._has_used_api = True
-            self._check_row(snapshot)
+            check_row(self._source, self._key, snapshot)
             record_id = self._write(snapshot)
         if record_id is None and snapshot.entry.stored.remote_id is not None:
             record_id = DELETED
@@ -115,12 +112,12 @@ class _Attempt:
             entry = Store(handle, self._source.destination).read([self._key]).get(self._key)
         if entry is None or self._is_repair():
             return None
-        return entry.state.record_id if entry.state.served_sequence >= self._api.event.sequence else None
+        return entry.state.record.id if entry.state.batch.served_sequence >= self._api.event.sequence else None
 
     def _has_work(self, snapshot: Snapshot) -> bool:
-        return snapshot.state.attempt_id == self._id
+        return snapshot.state.attempt.id == self._id
 
-    def _start(self) -> Snapshot:
+    def _start(self) -> tuple[Snapshot, Judgement]:
         """Read the row and apply its notes. If there is anything to do, the returned state has this attempt's id."""
         with self._source.orm.begin() as handle:
             store = Store(handle, self._source.destination)
@@ -128,16 +125,19 @@ class _Attempt:
             row, state, _ = snapshot
             # The note of a cancelled repair may have been passed over, so a requeued one must not rely on it.
             if self._is_repair():
-                state = transitions.apply_note(state, Note(Reason.REPAIR))
+                state = apply_note(state, Note(Reason.REPAIR))
             rejection = transitions.find_rejection(state, row)
-            if transitions.is_behind(state, row) or row.key != self._key:
+            judgement = self._judge_stored_rejection(store, snapshot) if rejection else Judgement(Verdict.RETRY)
+            # Without a stored reason, the request is repeated for the sake of its error.
+            reason = rejection.reason if rejection and judgement.verdict is Verdict.FINAL else None
+            if is_behind(state, row) or row.key != self._key:
                 state = transitions.start_attempt(state, row, self._id, self._source.list_link_names(row))
             else:
                 state = transitions.end_attempt(state)
-            store.save({self._key: state})
-        if rejection is not None:
-            raise self._mark_if_served(_build_batch_rejection(row, rejection))
-        return snapshot._replace(state=state)
+            store.save({self._key: state if reason is None else transitions.end_rejection(state)})
+        if reason is not None:
+            raise self._mark_if_served(build_batch_rejection(row, reason))
+        return snapshot._replace(state=state), judgement
 
     def _lock_snapshot(self, store: Store) -> Snapshot:
         """Return the row's snapshot, or raise the reason why the event must wait."""
@@ -147,82 +147,88 @@ class _Attempt:
         snapshot = lock_snapshots(self._source, store, [self._key]).get(self._key)
         if snapshot is None:
             raise PostponeEvent(_REREAD_SECONDS, "The row changed while it was being read")
-        lease_seconds = (snapshot.state.lease_ends_at or 0) - snapshot.entry.read_at
+        lease_seconds = (snapshot.state.batch.lease_ends_at or 0) - snapshot.entry.read_at
         if lease_seconds > 0:
-            raise self._mark_if_served(_build_lease_wait(min(lease_seconds, _LEASE_CHECK_SECONDS)))
+            reason = "The event waits for the result of the batch that has its row"
+            raise self._build_wait(min(lease_seconds, _LEASE_CHECK_SECONDS), reason)
         return snapshot
+
+    def _judge_stored_rejection(self, store: Store, snapshot: Snapshot) -> Judgement:
+        """Return what to do about the row's rejection, or raise the reason why the event must wait."""
+        rejected_at = snapshot.state.attempt.rejected_at or 0
+        judgement = judge_rejection(self._source, store, snapshot.row, self._api.event.id, rejected_at)
+        # An event that has led a batch has used its share of the rate, so it is tried again by its next attempt.
+        if judgement.verdict is Verdict.WAIT or (judgement.verdict is Verdict.RETRY and self._has_used_api):
+            seconds = (snapshot.entry.read_at - rejected_at) / 4
+            raise self._build_wait(min(max(seconds, _MIN_CHECK_SECONDS), _MAX_CHECK_SECONDS), _PROVISIONAL_REASON)
+        return judgement
+
+    def _wait_for_earlier_changes(self, snapshot: Snapshot) -> None:
+        """Postpone the event if the API's answer may be due to an earlier change that this attempt has overtaken."""
+        row, _, entry = snapshot
+        with self._source.orm.begin() as handle:
+            store = Store(handle, self._source.destination)
+            verdict = judge_rejection(self._source, store, row, self._api.event.id, entry.read_at).verdict
+            current = store.lock([self._key]).get(self._key)
+            if current and current.state.attempt.id == self._id:
+                rejected = transitions.store_rejection(current.state, None, entry.read_at)
+                store.save({self._key: transitions.end_rejection(rejected) if verdict is Verdict.FINAL else rejected})
+        if verdict is not Verdict.FINAL:
+            raise self._build_wait(_MIN_CHECK_SECONDS, _PROVISIONAL_REASON)
 
     def _is_repair(self) -> bool:
         return self._delivery.is_replay or Note.from_data(self._api.event.data).reason is Reason.REPAIR
+
+    def _build_wait(self, seconds: float, reason: str) -> ProviderError:
+        error = ProviderError(
+            POSTPONED_CODE,
+            reason,
+            error_class=ErrorClass.UNAVAILABLE,
+            retry_after_seconds=seconds,
+            reach=FailureScope.ONE,
+        )
+        return self._mark_if_served(error)
 
     def _mark_if_served(self, error: ProviderError) -> ProviderError:
         error.is_already_served = not self._has_used_api
         return error
 
-    def _check_row(self, snapshot: Snapshot) -> None:
-        """Raise the reason why the row cannot be synced, if there is one."""
-        row, key = snapshot.row, self._key
-        if row.error:
-            raise row.error if is_database_unavailable(row.error) else _build_mapping_error(key, row.error)
-        if row.key != key:
-            if self._source.kinds[key.kind].account is None:
-                advice = "Give its Kind an account, or give the Sync an account_context"
-                message = f"{key} was saved for an account, but workers cannot tell whose it is. {advice}"
-            else:
-                message = f"{key} now belongs to another account. Discard this event"
-            raise build_rejection("sync_wrong_account", message)
-        if not row.exists and not snapshot.state.is_deleted:
-            raise build_rejection(
-                "sync_row_not_found",
-                f"The worker cannot find {key}, and no transaction has reported its deletion, so its record is kept. "
-                "If the row was deleted, call deleted() for it. Otherwise, check which rows the workers can read",
-            )
-
     def _write(self, snapshot: Snapshot) -> str | None:
         """Create, update or delete the record, and return its id if it still exists."""
         row, state, _ = snapshot
-        self._links.wait_for(row.list_links(transitions.choose_names(state, row, state.record_id)))
-        record = self._find_record(snapshot)
-        if not row.exists or (record is None and not row.is_wanted):
-            if record is not None:
-                self._api.delete(self._key.kind, record)
+        if state.attempt.rejected_at:
+            # An API repeats its rejection for the same key. The core renews the key only for a dead letter.
+            name = f"{self._api.event.idempotency_key} {state.attempt.rejected_at}"
+            self._api.event = replace(self._api.event, idempotency_key=str(uuid5(NAMESPACE_OID, name)))
+        self._links.wait_for(row.list_links(choose_names(state, row)))
+        finder = RecordFinder(self._source, self._api)
+        found = finder.find(snapshot)
+        # The other row may be about to give up the value that has matched.
+        if found and found.is_matched and finder.is_shared(self._key, found.state.record):
+            self._wait_for_earlier_changes(snapshot)
+        try:
+            return self._send(snapshot, found)
+        except (EventRefusedError, httpx2.HTTPStatusError) as error:
+            if is_rejection(error):
+                self._wait_for_earlier_changes(snapshot)
+            raise
+
+    def _send(self, snapshot: Snapshot, found: Found | None) -> str | None:
+        row, state, _ = snapshot
+        if not row.exists or (found is None and not row.is_wanted):
+            if found:
+                self._api.delete(self._key.kind, found.record)
             self._finish(state, None, {})
             return None
-        names = transitions.choose_names(state, row, None if record is None else str(record["id"]))
-        fields = row.resolve_fields(names, self._links.resolve(row.list_links(names)))
-        digests = {name: row.digests[name] for name in names}
-        if record is None:
-            state, record_id = self._create(state, fields)
-        else:
-            state, record_id = self._update(state, record, fields, digests)
+        names = choose_names(found.state, row) if found else list(row.fields)
+        record_ids = self._links.resolve(row.list_links(names), is_repair=state.notes.request is Request.OVERWRITE)
+        fields, digests = row.resolve_fields(names, record_ids), {name: row.digests[name] for name in names}
+        state, record_id = self._update(state, found, fields, digests) if found else self._create(state, fields)
         # This precedes the last step, because an attempt that ends here is repeated.
-        if record_id != snapshot.state.record_id or self._may_release_others(names):
+        if record_id != snapshot.state.record.id or self._may_release_others(names):
             retry_linking_rows(self._source, [self._key])
         self._finish(state, record_id, digests)
         return record_id
-
-    def _find_record(self, snapshot: Snapshot) -> Record | None:
-        """Return the row's record, or None if it is safe to create one."""
-        key, state = self._key, snapshot.state
-        if transitions.needs_confirmation(state, snapshot.entry.stored, key.reference):
-            raise build_doubt(key)
-        if record := fetch_known_record(self._api, key, state):
-            return record
-        found = get_only_record(key, search_records(self._api, key.kind, [key.reference])[key.reference])
-        # A search may return outdated fields, or a record that is gone.
-        if found and (record := fetch_known_record(self._api, key, SyncState(record_id=str(found["id"])))):
-            return record
-        if state.began_remotely and snapshot.row.exists and not (state.record_id or state.must_overwrite):
-            raise build_rejection(
-                "sync_record_not_linked",
-                f"{key} was first saved inside receiving(), but no record has its reference. Call link() for it. "
-                "If it has no record, call repair() for it",
-            )
-        if state.creation_ends_at:
-            seconds = state.creation_ends_at + self._api.search_delay_seconds - snapshot.entry.read_at
-            if seconds > 0:
-                raise PostponeEvent(seconds, "An earlier attempt may have created a record that no search shows yet")
-        return None
 
     def _create(self, state: SyncState, fields: Record) -> tuple[SyncState, str]:
         # If the worker dies, its request may be sent as late as the deadline, and then take as long again.
@@ -236,7 +242,7 @@ class _Attempt:
             # Even a rejected creation may have left a record, if it takes several requests.
             seconds = self._deadline_seconds if may_still_be_running(error) else 0
             change_states(
-                self._source, {self._key: state}, lambda _, each, now: replace(each, creation_ends_at=now + seconds)
+                self._source, {self._key: state}, lambda _, each, now: transitions.end_creation(each, now + seconds)
             )
             raise
         if not is_valid_id(record_id):
@@ -244,15 +250,19 @@ class _Attempt:
         return state, str(record_id)
 
     def _update(
-        self, state: SyncState, record: Record, fields: Record, digests: Mapping[str, str]
+        self, state: SyncState, found: Found, fields: Record, digests: Mapping[str, str]
     ) -> tuple[SyncState, str]:
-        record_id, reference = str(record["id"]), get_reference(record, "fetch")
+        record_id = str(found.record["id"])
+        if fields and found.is_matched:
+            # Like a search, match() may return outdated fields, or only some.
+            found = found._replace(record=self._api.fetch(self._key.kind, record_id) or found.record)
+        changes = found.list_changes(self._key, fields)
         state = self._prepare_write(
-            state, lambda _, each, _now: transitions.start_update(each, record_id, reference, digests)
+            state, lambda _, each, _now: transitions.start_update(each, found.state.record, digests)
         )
-        if changes := {name: value for name, value in fields.items() if name not in record or record[name] != value}:
+        if changes:
             try:
-                self._api.update(self._key.kind, record, changes)
+                self._api.update(self._key.kind, found.record, changes)
             except Exception:
                 correct_late_writes(self._source, {self._key: Write(state, record_id, digests)})
                 raise
@@ -271,37 +281,3 @@ class _Attempt:
     def _finish(self, expected: SyncState, record_id: str | None, written: Mapping[str, str]) -> None:
         if not finish_writes(self._source, {self._key: Write(expected, record_id, written)}):
             raise PostponeEvent(_REREAD_SECONDS, _SUPERSEDED_REASON)
-
-
-def _build_lease_wait(seconds: float) -> ProviderError:
-    return ProviderError(
-        POSTPONED_CODE,
-        "The event waits for the result of the batch that has its row",
-        error_class=ErrorClass.UNAVAILABLE,
-        retry_after_seconds=seconds,
-        reach=FailureScope.ONE,
-    )
-
-
-def _build_batch_rejection(row: Row, reason: str) -> ProviderError:
-    """Return the error for a row that the API has rejected in a batch. Its own call has sent nothing to mask."""
-    error = build_rejection("event_refused", make_printable(reason) or f"The API has rejected {row.key}")
-    error.mask_sent_values = build_redactor(list(iter_strings(dict(row.fields), with_keys=False)), row.key[:2])
-    return error
-
-
-def _build_mapping_error(key: Key, cause: Exception) -> ProviderError:
-    """Return the error for an exception of a kind's function. Only its note, which is private, may quote the row."""
-    if isinstance(cause, UnsupportedFieldError):
-        error = build_rejection("sync_mapping_failed", f"{key} cannot be mapped. {cause}")
-    else:
-        frames = [each for each in traceback.extract_tb(cause.__traceback__) if not _is_our_file(each.filename)]
-        place = f" in {Path(frames[0].filename).name}, line {frames[0].lineno}" if frames else ""
-        error = build_rejection("sync_mapping_failed", f"The mapping of {key} raised {type(cause).__name__}{place}")
-        error.add_note(str(cause).strip().partition("\n")[0][:500])
-    error.__cause__ = cause
-    return error
-
-
-def _is_our_file(filename: str) -> bool:
-    return Path(filename).parent == Path(__file__).parent

@@ -13,18 +13,27 @@ import httpx2
 
 from outbox_mail.errors import EventRefusedError, RetryLater, SessionExpiredError
 from outbox_mail.events.event import DeliveryDetails
-from outbox_mail.sync import state as transitions
+from outbox_mail.sync import transitions
 from outbox_mail.sync.api import Api, Record, defines_method
+from outbox_mail.sync.finder import RecordFinder
 from outbox_mail.sync.links import LinkResolver, retry_linking_rows
-from outbox_mail.sync.progress import Write, change_states, correct_late_writes, finish_writes, may_still_be_running
-from outbox_mail.sync.records import build_rejection, is_in_doubt, is_valid_id, search_records
+from outbox_mail.sync.noted_changes import choose_names
+from outbox_mail.sync.ownership import match_record
+from outbox_mail.sync.progress import (
+    Write,
+    change_states,
+    correct_late_writes,
+    finish_writes,
+    is_rejection,
+    may_still_be_running,
+)
+from outbox_mail.sync.records import build_rejection, get_reference, is_in_doubt, is_valid_id
 from outbox_mail.sync.rows import Key, Row
 from outbox_mail.sync.snapshots import Snapshot, lock_snapshots
 from outbox_mail.sync.source import Source
 from outbox_mail.sync.state import SyncState
 from outbox_mail.sync.store import Store
 
-_REJECTION_STATUSES: Final = frozenset({400, 413, 422, 423})
 _OUTAGE_STATUSES: Final = frozenset({401, 429, 503})
 _MAX_REJECTION_CHARS: Final = 500
 
@@ -36,6 +45,8 @@ class _Member:
     row: Row
     state: SyncState
     """The state that the batch last saved."""
+    taken_at: float
+    """The time at which the batch took the row, in seconds by the database's clock."""
     record: Record | None = None
     """The record that the search has found, or None if one is to be created."""
     fields: Record | None = None
@@ -56,27 +67,38 @@ class Batch:
         self._kind, self._deadline_seconds = source.kinds[key.kind], deadline_seconds
         self._members: dict[Key, _Member] = {}
         """The rows that are leased, and have no outcome yet."""
+        self._rejected_before = 0.0
 
-    def run(self, own: Snapshot) -> bool:
-        """Write the row of a started attempt together with others. Return False, and do nothing, if there are none."""
-        # An earlier attempt for the row has failed, and the row may be the reason.
-        if own.entry.state.tried_fingerprint or not self._may_take(own) or not self._lease_rows(own):
+    def run(self, own: Snapshot, rejected_before: float) -> bool:
+        """Write the row of a started attempt together with others. Return False, and do nothing, if there are none.
+
+        Rows whose provisional rejection is older than ``rejected_before`` are tried again.
+        """
+        self._rejected_before = rejected_before
+        if self._has_failed(own.entry.state) or not self._may_take(own) or not self._lease_rows(own):
             return False
         try:
             members = self._plan_writes()
             self._write([each for each in members if each.record is not None])
-            self._write([each for each in members if each.record is None])
+            if defines_method(type(self._api), "create_many"):
+                self._write([each for each in members if each.record is None])
         except Exception as error:
             self._release(list(self._members.values()), error)
             raise
         self._release(list(self._members.values()))
         return True
 
+    def _has_failed(self, state: SyncState) -> bool:
+        """Return whether an attempt has failed in such a way that the row could make a whole batch fail."""
+        attempt = state.attempt
+        is_due_again = attempt.rejection and attempt.rejection.reason is not None and self._rejected_before
+        return bool(attempt.fingerprint) and not (is_due_again and (attempt.rejected_at or 0) < self._rejected_before)
+
     def _may_take(self, snapshot: Snapshot) -> bool:
         row, state, entry = snapshot
-        method = "update_many" if state.record_id else "create_many"
+        methods = ["update_many"] if state.record.id else ["create_many", "match"]
         return (
-            defines_method(type(self._api), method)
+            any(defines_method(type(self._api), method) for method in methods)
             and transitions.is_ordinary_write(state, row)
             and row.key.account == self._key.account
             and not is_in_doubt(entry.stored, self._delivery.url_hash)
@@ -89,7 +111,7 @@ class Batch:
             store = Store(handle, source.destination)
             if self._key.account and not store.lock_account(self._key.account, self._delivery.ids_forgotten_at):
                 return False
-            waiting = store.list_waiting(self._key, event.id, self._kind.batch_size - 1)
+            waiting = store.list_waiting(self._key, event.id, self._kind.batch_size - 1, self._rejected_before)
             if not waiting:
                 return False
             snapshots = lock_snapshots(source, store, [self._key, *waiting])
@@ -102,32 +124,35 @@ class Batch:
             else:
                 taken.clear()
             for key, (row, state, entry) in taken.items():
-                started = transitions.start_attempt(state, row, str(own.state.attempt_id), source.list_link_names(row))
-                self._members[key] = _Member(row, transitions.lease(started, entry.read_at + self._deadline_seconds))
+                started = transitions.start_attempt(state, row, str(own.state.attempt.id), source.list_link_names(row))
+                leased = transitions.set_lease(started, entry.read_at + self._deadline_seconds)
+                self._members[key] = _Member(row, transitions.mark_seen_by_batch(leased), entry.read_at)
             # The other rows are marked too, or every batch would read them again.
             passed = {
-                key: replace(each.state, batch_sequence=each.state.sequence)
+                key: transitions.mark_seen_by_batch(each.state)
                 for key, each in snapshots.items()
-                if not each.state.tried_fingerprint
+                if not each.state.attempt.fingerprint
             }
             store.save(passed | {key: each.state for key, each in self._members.items()})
         return bool(self._members)
 
     def _may_join(self, snapshot: Snapshot) -> bool:
         # The row's own event may have started since the query.
-        is_leased = (snapshot.state.lease_ends_at or 0) > snapshot.entry.read_at
-        return not snapshot.state.tried_fingerprint and not is_leased and self._may_take(snapshot)
+        is_leased = (snapshot.state.batch.lease_ends_at or 0) > snapshot.entry.read_at
+        return not self._has_failed(snapshot.state) and not is_leased and self._may_take(snapshot)
 
     def _plan_writes(self) -> list[_Member]:
         """Find the records and links, and return the rows about which that leaves no doubt."""
-        matches = search_records(self._api, self._kind.name, [key.reference for key in self._members])
+        finder = RecordFinder(self._source, self._api)
+        found = finder.search(self._members)
+        matches = finder.match(each.row for each in self._members.values() if each.state.record.id is None)
         names_by_key = {}
         for key, member in self._members.items():
-            found, known_id = matches[key.reference], member.state.record_id
-            member.record = next((each for each in found if str(each["id"]) == known_id), None)
-            # A record that has no stored id, or whose stored id is not confirmed, has to be fetched.
-            if member.record is not None or not (found or known_id):
-                names_by_key[key] = transitions.choose_names(member.state, member.row, known_id)
+            member.record = finder.get_confirmed(key, member.state.record)
+            # A record whose stored id is not confirmed has to be fetched, and an unknown one has to be judged.
+            if member.record is not None or not (member.state.record.id or found[key] or matches[key]):
+                names_by_key[key] = choose_names(member.state, member.row)
+        self._adopt({key: records[0] for key, records in matches.items() if len(records) == 1})
         links_by_key = {key: self._members[key].row.list_links(names) for key, names in names_by_key.items()}
         resolver = LinkResolver(self._source, self._api, self._key, self._delivery.url_hash)
         record_ids = resolver.find_confirmed_ids({link for links in links_by_key.values() for link in links})
@@ -135,6 +160,32 @@ class Batch:
             if names and all(link in record_ids for link in links_by_key[key]):
                 self._members[key].fields = self._members[key].row.resolve_fields(names, record_ids)
         return [member for member in self._members.values() if member.fields is not None]
+
+    def _adopt(self, matches: Mapping[Key, Record]) -> None:
+        """Finish the matched rows that have nothing to write, unless another row has their record."""
+        if not matches:
+            return
+        with self._source.orm.begin() as handle:
+            record_ids = {str(record["id"]) for record in matches.values()}
+            holders = Store(handle, self._source.destination).read_holders(
+                self._key.kind, self._key.account, record_ids
+            )
+        held_ids, matched = {entry.state.record.id for entry in holders.values()}, {}
+        for member in self._drop_cancelled([self._members[key] for key in matches]):
+            row, record = member.row, matches[member.row.key]
+            reference = get_reference(record, "match")
+            known = match_record(member.state.record, row, str(record["id"]), reference, member.taken_at)
+            if known.id not in held_ids and not row.list_changed_names(known.digests):
+                matched[row.key] = known
+        states = change_states(
+            self._source,
+            {key: self._members[key].state for key in matched},
+            lambda key, state, _now: transitions.start_update(state, matched[key], {}),
+        )
+        retry_linking_rows(self._source, states)
+        finish_writes(self._source, {key: Write(state, state.record.id, {}) for key, state in states.items()})
+        for key in states:
+            del self._members[key]
 
     def _write(self, members: Sequence[_Member]) -> None:
         """Send one request for rows that all have a record, or all have none. Halve it if it is rejected."""
@@ -144,7 +195,7 @@ class Batch:
         try:
             results = self._call_api(members)
         except Exception as error:
-            if not _is_rejection(error):
+            if not is_rejection(error):
                 correct_late_writes(self._source, _describe_writes(members, [None] * len(members)))
                 raise
             for member in members:
@@ -166,17 +217,17 @@ class Batch:
             return []
         with self._source.orm.begin() as handle:
             store = Store(handle, self._source.destination)
-            notes = store.read_notes({member.row.key: member.state.sequence for member in members})
+            notes = store.read_notes({member.row.key: member.state.notes.sequence for member in members})
         return [member for member in members if not any(each.is_dismissed for each in notes[member.row.key][-1:])]
 
     def _start_writing(self, members: Sequence[_Member]) -> list[_Member]:
         def start(key: Key, state: SyncState, now: float) -> SyncState:
             # If the worker dies, its request may be sent as late as the deadline, and then take as long again.
             member, ends_at = self._members[key], now + 2 * self._deadline_seconds
-            if state.record_id is None:
-                return replace(transitions.start_creation(state, member.digests, ends_at), lease_ends_at=ends_at)
-            state = transitions.start_update(state, state.record_id, key.reference, member.digests)
-            return replace(state, lease_ends_at=ends_at)
+            if state.record.id is None:
+                return transitions.set_lease(transitions.start_creation(state, member.digests, ends_at), ends_at)
+            confirmed = replace(state.record, reference=key.reference, is_chosen=False)
+            return transitions.set_lease(transitions.start_update(state, confirmed, member.digests), ends_at)
 
         states = change_states(self._source, _get_states(members), start)
         for key, state in states.items():
@@ -204,7 +255,7 @@ class Batch:
             message = f"{method}() must return a list that has, for each record, {accepted} or an EventRefusedError"
             raise build_rejection("sync_invalid_record", message)
         return [
-            member.state.record_id if result is None else result
+            member.state.record.id if result is None else result
             for member, result in zip(members, results, strict=True)
         ]
 
@@ -220,11 +271,13 @@ class Batch:
             [each.row.key for each in accepted if each.record is None or set(each.digests) - set(self._kind.volatile)],
         )
         finish_writes(self._source, _describe_writes(accepted, [str(outcomes[each.row.key]) for each in accepted]))
-        change_states(
-            self._source,
-            {key: self._members[key].state for key in reasons},
-            lambda key, state, now: transitions.store_rejection(state, reasons[key], now),
-        )
+
+        def reject(key: Key, state: SyncState, now: float) -> SyncState:
+            # The API has answered for this row, so it has created no record.
+            state = transitions.end_creation(transitions.set_lease(state, now), None)
+            return transitions.store_rejection(state, reasons[key], self._members[key].taken_at)
+
+        change_states(self._source, {key: self._members[key].state for key in reasons}, reject)
         for key in outcomes:
             del self._members[key]
 
@@ -235,9 +288,9 @@ class Batch:
 
         def release(key: Key, state: SyncState, now: float) -> SyncState:
             may_be_running = is_unanswered and self._members[key].is_being_written
-            state = transitions.end_lease(state, now + self._deadline_seconds if may_be_running else now)
+            state = transitions.set_lease(state, now + self._deadline_seconds if may_be_running else now)
             # A creation that may have taken effect is left to the row's own event, which waits for the search.
-            may_be_repeated = state.record_id is not None or not may_be_running
+            may_be_repeated = state.record.id is not None or not may_be_running
             return transitions.offer_to_batches(state) if is_outage and may_be_repeated else state
 
         change_states(self._source, _get_states(members), release)
@@ -252,12 +305,6 @@ def _get_states(members: Sequence[_Member]) -> dict[Key, SyncState]:
 def _describe_writes(members: Sequence[_Member], record_ids: Sequence[str | None]) -> Mapping[Key, Write]:
     pairs = zip(members, record_ids, strict=True)
     return {member.row.key: Write(member.state, record_id, member.digests) for member, record_id in pairs}
-
-
-def _is_rejection(error: Exception) -> bool:
-    if isinstance(error, httpx2.HTTPStatusError):
-        return error.response.status_code in _REJECTION_STATUSES
-    return isinstance(error, EventRefusedError)
 
 
 def _is_outage(error: Exception) -> bool:

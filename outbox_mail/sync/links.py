@@ -1,6 +1,5 @@
 """Resolves a row's links to the ids of their records, and gets the missing records created."""
 
-from collections import defaultdict
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NoReturn
 
@@ -9,20 +8,14 @@ from outbox_mail.errors import PostponeEvent
 from outbox_mail.events.statuses import EventStatus
 from outbox_mail.sync.api import Api, Record
 from outbox_mail.sync.emission import SyncEvent, build_event, emit_separately, is_valid_entity
+from outbox_mail.sync.finder import RecordFinder
 from outbox_mail.sync.kinds import Ref
+from outbox_mail.sync.noted_changes import is_behind
 from outbox_mail.sync.notes import Note, Reason
-from outbox_mail.sync.records import (
-    WAIT_FOR_PERSON_SECONDS,
-    build_doubt,
-    build_rejection,
-    fetch_known_record,
-    get_only_record,
-    is_in_doubt,
-    search_records,
-)
+from outbox_mail.sync.records import WAIT_FOR_PERSON_SECONDS, build_doubt, build_rejection, is_in_doubt
 from outbox_mail.sync.rows import Key, Row
 from outbox_mail.sync.source import Source
-from outbox_mail.sync.state import SyncState, is_behind
+from outbox_mail.sync.state import SyncState
 from outbox_mail.sync.store import Entry, Store, is_dead_letter, is_dismissed, is_on_its_way
 
 _WAIT_SECONDS: Final = 2
@@ -42,10 +35,10 @@ class LinkResolver:
         with self._source.orm.begin() as handle:
             store = Store(handle, self._source.destination)
             entries = store.read(keys)
-            absent = [key for key in keys if _get_state(entries, key).record_id is None and key != self._key]
+            absent = [key for key in keys if _get_state(entries, key).record.id is None and key != self._key]
             self._postpone_for_open_events(store.read_statuses(absent))
 
-    def resolve(self, links: Collection[Ref]) -> dict[Ref, Any]:
+    def resolve(self, links: Collection[Ref], *, is_repair: bool) -> dict[Ref, Any]:
         """Return the checked id of each link's record. If one is missing, postpone or reject the event."""
         if not links:
             return {}
@@ -55,7 +48,7 @@ class LinkResolver:
         for key, entry in entries.items():
             if is_in_doubt(entry.stored, self._url_hash):
                 raise build_doubt(key)
-        records = self._find_records(keys.values(), entries)
+        records = self._find_records(entries, is_repair=is_repair)
         if missing := [key for key in keys.values() if key not in records]:
             self._request_records(missing)
         return {link: records[key]["id"] for link, key in keys.items()}
@@ -68,16 +61,13 @@ class LinkResolver:
         with self._source.orm.begin() as handle:
             entries = Store(handle, self._source.destination).read(list(filter(is_valid_entity, keys.values())))
         known = {
-            key: entry.state.record_id
+            key: entry.state.record
             for key, entry in entries.items()
-            if entry.state.record_id and not is_in_doubt(entry.stored, self._url_hash)
+            if entry.state.record.id and not is_in_doubt(entry.stored, self._url_hash)
         }
-        ids = {
-            key: each["id"]
-            for key, found in self._search(known).items()
-            for each in found
-            if str(each["id"]) == known[key]
-        }
+        finder = RecordFinder(self._source, self._api)
+        finder.search(known)
+        ids = {key: record["id"] for key, each in known.items() if (record := finder.get_confirmed(key, each))}
         return {link: ids[key] for link, key in keys.items() if key in ids}
 
     def _list_keys(self, links: Collection[Ref]) -> dict[Ref, Key]:
@@ -87,25 +77,14 @@ class LinkResolver:
                 self._reject(f"The row links to a {key.kind} whose key is empty, too long or not printable")
         return keys
 
-    def _find_records(self, keys: Collection[Key], entries: Mapping[Key, Entry]) -> dict[Key, Record]:
-        """Return the records that exist. One search checks many stored ids, which would each need a fetch."""
-        records = {}
-        for key, found in self._search(keys).items():
-            state = _get_state(entries, key)
-            record = next((each for each in found if str(each["id"]) == state.record_id), None)
-            if record := record or fetch_known_record(self._api, key, state) or get_only_record(key, found):
-                records[key] = record
-        return records
-
-    def _search(self, keys: Collection[Key]) -> dict[Key, list[Record]]:
-        keys_by_kind = defaultdict(list)
-        for key in keys:
-            keys_by_kind[key.kind].append(key)
-        records: dict[Key, list[Record]] = {}
-        for kind, of_kind in keys_by_kind.items():
-            matches = search_records(self._api, kind, [key.reference for key in of_kind])
-            records |= {key: matches[key.reference] for key in of_kind}
-        return records
+    def _find_records(self, entries: Mapping[Key, Entry], *, is_repair: bool) -> dict[Key, Record]:
+        """Return the records that exist. Only a row's own event can give it its first record."""
+        known = {key: entry for key, entry in entries.items() if entry.state.record.id}
+        finder = RecordFinder(self._source, self._api)
+        # One search checks many stored ids, which would each need a fetch.
+        finder.search(known)
+        found = {key: finder.find_stored(key, entry.state, entry.read_at) for key, entry in known.items()}
+        return {key: each.record for key, each in found.items() if each and not (is_repair and each.is_unconfirmed)}
 
     def _request_records(self, keys: Collection[Key]) -> NoReturn:
         """Emit the events of the rows whose records are missing, and raise the reason why this event cannot go on."""
@@ -131,7 +110,7 @@ class LinkResolver:
             return "belongs to another account"
         if not row.is_wanted:
             return "has no record, and is left out by its kind's when function"
-        if is_dismissed(status) or row.fingerprint == state.tried_fingerprint:
+        if is_dismissed(status) or row.fingerprint == state.attempt.fingerprint:
             return "has no record, and was given up. Change or repair that row"
         if key.account != self._key.account and not is_behind(state, row):
             return "is shared, and has no record that this account can read"
@@ -169,10 +148,10 @@ def retry_linking_rows(source: Source, written: Collection[Key]) -> None:
     events = []
     for key, status in statuses.items():
         state = _get_state(entries, key)
-        # The event of a row that a batch is writing, or has had rejected, is still waiting.
-        is_in_batch = is_on_its_way(status) and state.lease_ends_at is not None
-        if is_in_batch or status.state in {"failed", "retrying", "sending"}:
-            required_keys = [each for each in written if each.entity in state.links]
+        # The event of a row that a batch is writing, or whose rejection is not yet reported, is still waiting.
+        is_undecided = is_on_its_way(status) and bool(state.batch.lease_ends_at or state.attempt.rejection)
+        if is_undecided or status.state in {"failed", "retrying", "sending"}:
+            required_keys = [each for each in written if each.entity in state.attempt.links]
             events.append(SyncEvent(key, Note(Reason.BEHIND), required_keys))
     emit_separately(source, events)
 

@@ -14,11 +14,13 @@ from outbox_mail.sync.emission import SyncEvent, emit_separately
 from outbox_mail.sync.notes import Note, Reason
 from outbox_mail.sync.rows import Key
 from outbox_mail.sync.source import Source
-from outbox_mail.sync.state import SyncState, finish_attempt, is_same_attempt
+from outbox_mail.sync.state import SyncState
 from outbox_mail.sync.store import Entry, Store
+from outbox_mail.sync.transitions import finish_attempt, is_same_attempt
 
 _GATEWAY_STATUSES: Final = frozenset({408, 502, 503, 504})
 """The statuses with which a proxy may answer while the API is still processing the request."""
+_REJECTION_STATUSES: Final = frozenset({400, 413, 422, 423})
 
 StateChange = Callable[[Key, SyncState, float], SyncState]
 """Returns a row's new state, given its key, its state and the database's time."""
@@ -51,10 +53,10 @@ def finish_writes(source: Source, writes: Mapping[Key, Write]) -> set[Key]:
     with source.orm.begin() as handle:
         store = Store(handle, source.destination)
         entries = _lock_own(store, {key: write.state for key, write in writes.items()})
-        later = store.read_notes({key: entry.state.sequence + 1 for key, entry in entries.items()})
+        later = store.read_notes({key: entry.state.notes.sequence + 1 for key, entry in entries.items()})
         store.save(
             {
-                key: finish_attempt(entry.state, writes[key].record_id, writes[key].digests, later[key])
+                key: finish_attempt(entry.state, writes[key].record_id, writes[key].digests, later[key], entry.read_at)
                 for key, entry in entries.items()
             }
         )
@@ -71,7 +73,7 @@ def correct_late_writes(source: Source, writes: Mapping[Key, Write]) -> None:
     late = [
         key
         for key, each in entries.items()
-        if each.state.record_id and not is_same_attempt(each.state, writes[key].state)
+        if each.state.record.id and not is_same_attempt(each.state, writes[key].state)
     ]
     notes = {key: Note(Reason.SAVED, digests=writes[key].digests) for key in late if writes[key].digests}
     emit_separately(source, [SyncEvent(key, note) for key, note in notes.items()])
@@ -83,6 +85,13 @@ def may_still_be_running(error: Exception) -> bool:
         return error.response.status_code in _GATEWAY_STATUSES
     is_answered = isinstance(error, EventRefusedError | PostponeEvent | RetryLater | SessionExpiredError)
     return not (is_answered or isinstance(error, httpx2.ConnectError | httpx2.ConnectTimeout))
+
+
+def is_rejection(error: Exception) -> bool:
+    """Return whether the API has refused what it was sent."""
+    if isinstance(error, httpx2.HTTPStatusError):
+        return error.response.status_code in _REJECTION_STATUSES
+    return isinstance(error, EventRefusedError)
 
 
 def _lock_own(store: Store, expected: Mapping[Key, SyncState]) -> dict[Key, Entry]:

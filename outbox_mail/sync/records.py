@@ -1,14 +1,15 @@
-"""Finds the record of a row through the user's ``Api``, and checks that it is the right one."""
+"""Reads records through the user's ``Api``, and checks what it returns."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import batched
 from typing import Any, Final
 from uuid import UUID
 
 from outbox_mail.errors import ErrorClass, PostponeEvent, ProviderError
 from outbox_mail.events.remote_ids import has_other_url
 from outbox_mail.sync.api import Api, Record
-from outbox_mail.sync.rows import Key
-from outbox_mail.sync.state import StoredId, SyncState
+from outbox_mail.sync.rows import Key, Row
+from outbox_mail.sync.state import StoredId
 
 WAIT_FOR_PERSON_SECONDS: Final = 30
 """The interval of an event that waits for a correction or a decision."""
@@ -36,17 +37,6 @@ def build_doubt(key: Key) -> PostponeEvent:
     return PostponeEvent(WAIT_FOR_PERSON_SECONDS, reason)
 
 
-def fetch_known_record(api: Api, key: Key, state: SyncState) -> Record | None:
-    """Return the record that the state names, unless it is gone or a restored API has given its id to another."""
-    if state.record_id is None:
-        return None
-    record = api.fetch(key.kind, state.record_id)
-    if record is None:
-        return None
-    reference = get_reference(record, "fetch")
-    return record if state.is_chosen or reference in {key.reference, state.record_reference} else None
-
-
 def search_records(api: Api, kind: str, references: Sequence[str]) -> dict[str, list[Record]]:
     """Return the distinct records with exactly each reference, because a search for 7 may also return 71."""
     found: dict[str, dict[str, Record]] = {reference: {} for reference in references}
@@ -58,18 +48,47 @@ def search_records(api: Api, kind: str, references: Sequence[str]) -> dict[str, 
     return {reference: list(records.values()) for reference, records in found.items()}
 
 
-def get_only_record(key: Key, records: Sequence[Record]) -> Record | None:
-    """Return the only record that has a row's reference, or None. Two make the event a dead letter."""
+def match_records(api: Api, kind: str, rows: Sequence[Row]) -> dict[Key, list[Record]]:
+    """Return the distinct records that ``match()`` yields for each row."""
+    found: dict[str, dict[str, Record]] = {row.key.reference: {} for row in rows}
+    invalid = build_rejection("sync_invalid_record", "match() must yield pairs of one of its rows and a record")
+    for page in batched(rows, api.references_per_search, strict=False):
+        pairs: object = api.match(kind, [_describe_for_matching(row) for row in page])
+        if not isinstance(pairs, Iterable):
+            raise invalid
+        for pair in pairs:
+            match pair:
+                # A record has an id, which tells a reversed pair from a correct one.
+                case ({"reference": str(reference)} as row, record) if reference in found and "id" not in row:
+                    get_reference(record, "match")
+                    found[reference][str(record["id"])] = record
+                case _:
+                    raise invalid
+    return {row.key: list(found[row.key.reference].values()) for row in rows}
+
+
+def _describe_for_matching(row: Row) -> Record:
+    names = [name for name in row.fields if not row.list_links([name])]
+    return {"reference": row.key.reference, **row.resolve_fields(names, {})}
+
+
+def get_only_record(key: Key, records: Sequence[Record], relation: str) -> Record | None:
+    """Return the only record that was found for a row, or None. Two make the event a dead letter."""
     if len(records) > 1:
         ids = ", ".join(str(record["id"]) for record in records[:_MAX_LISTED_IDS])
-        message = f"The records {ids} all have the reference of {key}. Choose one with outbox-mail events ids set"
+        message = f"The records {ids} all {relation} {key}. Choose one with link() or outbox-mail events ids set"
         raise build_rejection("sync_ambiguous_record", message)
     return records[0] if records else None
 
 
 def get_reference(record: Any, method: str) -> str:
     """Return the reference of a record that a method of the ``Api`` has returned, or "" if it has none."""
-    if not isinstance(record, Mapping) or "id" not in record or "reference" not in record:
+    if (
+        not isinstance(record, Mapping)
+        or "id" not in record
+        or "reference" not in record
+        or not is_valid_id(record["id"])
+    ):
         message = f'{method}() must return each record as a dict with the keys "id" and "reference"'
         raise build_rejection("sync_invalid_record", message)
     return "" if record["reference"] is None else str(record["reference"])

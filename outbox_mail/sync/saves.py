@@ -10,11 +10,13 @@ from outbox_mail.outbox.own_names import validate_account
 from outbox_mail.outbox.write.current_account import NO_ACCOUNT
 from outbox_mail.sync.emission import SyncEvent, build_event, emit_events
 from outbox_mail.sync.kinds import Kind
+from outbox_mail.sync.noted_changes import apply_notes, assume_baseline
 from outbox_mail.sync.notes import Note, Reason
 from outbox_mail.sync.orm import Save
+from outbox_mail.sync.ownership import link_record
 from outbox_mail.sync.rows import Key, Row
 from outbox_mail.sync.source import Source, find_key
-from outbox_mail.sync.state import SyncState, apply_notes, assume_baseline, link_record
+from outbox_mail.sync.state import Origin, SyncState
 from outbox_mail.sync.store import Store
 
 
@@ -77,23 +79,29 @@ class SaveReporter:
         store = Store(handle, self._source.destination)
         with self._orm.join_transaction(handle):
             row = self._lock_row(handle, kind, row_id)
-            other = store.find_reference(kind.name, row.key.account, record_id)
-            if other not in {None, row.key.reference}:
+            holders = store.read_holders(kind.name, row.key.account, [record_id])
+            # A row that a worker has tried may have been merged into another's. A new one would be a second import.
+            if holders and row.key not in holders and not store.list_known([row.key]):
                 advice = "Call find_row_id() before you import a record"
-                raise InvalidRequestError("remote_id", f"is already the record of {kind.name} {other}", advice)
+                raise InvalidRequestError("remote_id", f"is already the record of {min(holders)}", advice)
             # The event has nothing to write. It returns the id, which the delivery core then stores.
             if not emit_events(self._source, handle, [SyncEvent(row.key, Note(Reason.BEHIND, row.fingerprint))]):
                 raise InvalidRequestError("id", "is not a valid entity id", "Use a key of up to 150 characters")
-            state = store.lock([row.key], create=True)[row.key].state
-            store.save({row.key: link_record(state, row, record_id, store.read_last_sequence(row.key))})
+            entry = store.lock([row.key], create=True)[row.key]
+            state = _apply_new_notes(store, row, entry.state)
+            linked = link_record(state, row, record_id, store.read_last_sequence(row.key), entry.read_at)
+            store.save({row.key: linked})
 
     def find_row_id(self, handle: Any, kind: Kind, remote_id: Any, account: Any) -> Any:
         """Return the primary key of the row that has a record, or None."""
         record_id = _validate_remote_id(remote_id)
         self._orm.flush(handle)
         store = Store(handle, self._source.destination)
-        reference = store.find_reference(kind.name, self._choose_account(kind, account), record_id)
-        return None if reference is None else self._orm.parse_id(kind, reference)
+        holders = store.read_holders(kind.name, self._choose_account(kind, account), [record_id])
+        if not holders:
+            return None
+        key = min(holders, key=lambda each: _rank_holder(holders[each].state))
+        return self._orm.parse_id(kind, key.reference)
 
     def find_unsent_fields(self, handle: Any, kind: Kind, row_id: Any) -> set[str]:
         """Lock a row, and return the fields whose changes the destination has not confirmed."""
@@ -101,9 +109,8 @@ class SaveReporter:
         store = Store(handle, self._source.destination)
         row = self._lock_row(handle, kind, row_id)
         entry = store.read([row.key]).get(row.key)
-        state = entry.state if entry else SyncState()
-        state = apply_notes(state, store.read_notes({row.key: state.sequence})[row.key])
-        return set(row.list_changed_names(assume_baseline(state, row).digests))
+        state = _apply_new_notes(store, row, entry.state if entry else SyncState())
+        return set(row.list_changed_names(state.record.digests))
 
     def _lock_row(self, handle: Any, kind: Kind, row_id: Any) -> Row:
         [reference] = self._source.parse_references(kind, [row_id])
@@ -132,6 +139,16 @@ class SaveReporter:
             advice = "Pass the row's account, or NO_ACCOUNT"
             raise InvalidRequestError("account", f"is required, because the {kind.name} cannot be read", advice)
         return self._source.find_default_account(kind)
+
+
+def _apply_new_notes(store: Store, row: Row, state: SyncState) -> SyncState:
+    return assume_baseline(apply_notes(state, store.read_notes({row.key: state.notes.sequence})[row.key]), row)
+
+
+def _rank_holder(state: SyncState) -> tuple[int, float]:
+    """Put first the row for which the id was last created, and then the one that has had the record longest."""
+    record = state.record
+    return (0, -record.assigned_at) if record.origin is Origin.CREATED else (1, record.assigned_at)
 
 
 def _has_changed(save: Save) -> bool:

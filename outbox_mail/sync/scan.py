@@ -4,7 +4,7 @@ Each page has short transactions of its own, so memory stays constant and no loc
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final
 
 from outbox_mail.constants import Priority
@@ -13,12 +13,14 @@ from outbox_mail.outbox.own_names import validate_account
 from outbox_mail.outbox.write.current_account import NO_ACCOUNT, resolve_account
 from outbox_mail.sync.emission import build_event, emit_separately, is_valid_entity
 from outbox_mail.sync.kinds import Kind
+from outbox_mail.sync.noted_changes import apply_notes, is_behind, is_given_up
 from outbox_mail.sync.notes import Reason
 from outbox_mail.sync.rows import Key, Row
 from outbox_mail.sync.snapshots import lock_snapshots
 from outbox_mail.sync.source import Source
-from outbox_mail.sync.state import SyncState, apply_notes, is_behind, is_given_up
+from outbox_mail.sync.state import SyncState
 from outbox_mail.sync.store import Store, is_dead_letter, is_dismissed, is_on_its_way
+from outbox_mail.sync.transitions import give_up
 
 _PAGE_SIZE: Final = 500
 
@@ -101,9 +103,9 @@ class Scan:
                 rows = [row for row in page if self._is_of_all_accounts or row.key.account == self._account]
                 with source.orm.begin() as handle:
                     selection = select(Store(handle, source.destination), rows)
-                emitted = emit_separately(
-                    source, [build_event(source, row, reason) for row in selection.rows], priority
-                )
+                # The digests tell a later change from the values that a matched record is to keep.
+                events = [build_event(source, row, reason, row.digests) for row in selection.rows]
+                emitted = emit_separately(source, events, priority)
                 counts = SyncCounts(
                     checked=counts.checked + len(rows),
                     emitted=counts.emitted + emitted,
@@ -177,7 +179,7 @@ class Scan:
                 selection.skipped += 1
                 # The decision must outlive the event, which retention deletes. A dead letter has no decision yet.
                 if not is_dead_letter(status):
-                    states[key] = replace(state, tried_fingerprint=row.fingerprint)
+                    states[key] = give_up(state, row)
             else:
                 states[key] = state
                 selection.rows.append(row)
@@ -190,14 +192,14 @@ class Scan:
         keys = [row.key for row in rows if is_valid_entity(row.key)]
         states = {key: entries[key].state if key in entries else SyncState() for key in keys}
         statuses = store.read_statuses(keys)
-        notes = store.read_notes({key: states[key].sequence for key in keys if is_dismissed(statuses.get(key))})
+        notes = store.read_notes({key: states[key].notes.sequence for key in keys if is_dismissed(statuses.get(key))})
         selection = _Selection([])
         for row in rows:
             status, state = statuses.get(row.key), apply_notes(states.get(row.key, SyncState()), notes[row.key])
             is_open = is_on_its_way(status) or is_dead_letter(status)
             if not is_open and is_given_up(state, row, is_dismissed=is_dismissed(status)):
                 selection.skipped += 1
-            elif row.exists or state.is_deleted or state.record_id:
+            elif row.exists or state.notes.is_deleted or state.record.id:
                 selection.rows.append(row)
         return selection
 
@@ -212,6 +214,6 @@ def _select_named(store: Store, rows: Sequence[Row]) -> _Selection:
 
 
 def _may_be_behind(state: SyncState, row: Row) -> bool:
-    if not row.exists and not (state.record_id or state.creation_ends_at):
+    if not row.exists and not (state.record.id or state.attempt.creation_ends_at):
         return False
-    return is_behind(state, row) or bool(state.record_id and not state.has_baseline)
+    return is_behind(state, row) or bool(state.record.id and not state.record.has_baseline)

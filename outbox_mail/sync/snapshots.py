@@ -3,10 +3,11 @@
 from collections.abc import Collection
 from typing import NamedTuple
 
+from outbox_mail.sync.noted_changes import apply_notes, assume_baseline
 from outbox_mail.sync.notes import Reason
 from outbox_mail.sync.rows import Key, Row
 from outbox_mail.sync.source import Source
-from outbox_mail.sync.state import SyncState, apply_notes, assume_baseline
+from outbox_mail.sync.state import SyncState
 from outbox_mail.sync.store import Entry, Store
 
 
@@ -26,14 +27,14 @@ def lock_snapshots(source: Source, store: Store, keys: Collection[Key]) -> dict[
     row is harmless after an ordinary save. After a received change or a deletion, it would be misread.
     """
     entries = store.lock(keys, create=True)
-    notes = store.read_notes({key: entry.state.sequence for key, entry in entries.items()})
+    notes = store.read_notes({key: entry.state.notes.sequence for key, entry in entries.items()})
     states = {key: apply_notes(entry.state, notes[key]) for key, entry in entries.items()}
     rows = source.load_keys(store.handle, entries)
-    later_notes = store.read_notes({key: state.sequence + 1 for key, state in states.items()})
+    later_notes = store.read_notes({key: state.notes.sequence + 1 for key, state in states.items()})
     snapshots = {}
     for key, state in states.items():
         reasons = {each.note.reason for each in later_notes[key]}
         # A baseline must not absorb a save whose note it has not seen.
-        if not reasons or (reasons == {Reason.SAVED} and (state.has_baseline or not state.record_id)):
+        if not reasons or (reasons == {Reason.SAVED} and (state.record.has_baseline or not state.record.id)):
             snapshots[key] = Snapshot(rows[key], assume_baseline(state, rows[key]), entries[key])
     return snapshots

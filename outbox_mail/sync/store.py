@@ -18,8 +18,9 @@ from outbox_mail.outbox.write.drivers import Rows, Statement, make_statement_run
 from outbox_mail.outbox.write.text_encoding import encode_array
 from outbox_mail.sync.note_reader import build_notes_sql
 from outbox_mail.sync.notes import EmittedNote, Note
+from outbox_mail.sync.ownership import follow_stored_id
 from outbox_mail.sync.rows import Key
-from outbox_mail.sync.state import StoredId, SyncState, adopt_stored_id
+from outbox_mail.sync.state import StoredId, SyncState
 lazy from outbox_mail.sync.waiting_rows import LOCK_BATCHES_SQL, WAITING_ROWS_SQL
 
 # The owner reads the notes from the table, and outbox_producer through a function.
@@ -79,7 +80,7 @@ _LIST_LINKING_SQL: Final = """
 # The stored id is newer than the state after `events ids set`, and older until an event has returned a new id.
 _LIST_CLAIMING_SQL: Final = """
     SELECT entity_id FROM outbox_event_remote_ids
-    WHERE sync_state IS NOT NULL AND ARRAY[remote_id, sync_state ->> 'record_id'] @> ARRAY[CAST(%(record_id)s AS text)]
+    WHERE sync_state IS NOT NULL AND ARRAY[remote_id, sync_state ->> 'record_id'] && CAST(%(record_ids)s AS text[])
         AND (destination || ' ' || entity_type) = %(destination)s || ' ' || %(kind)s"""
 
 # In the C collation, the entities of one account are adjacent.
@@ -131,7 +132,7 @@ class Store:
         """
         name = format_full_name(self.destination, account)
         [(is_locked,)] = self._run(Statement(_TRY_ACCOUNT_LOCK_SQL, {"name": name}))
-        return bool(is_locked) and self._query(_FORGOTTEN_AT_SQL, account=account)[0][0] == forgotten_at
+        return bool(is_locked) and self.query(_FORGOTTEN_AT_SQL, account=account)[0][0] == forgotten_at
 
     def read(self, keys: Collection[Key]) -> dict[Key, Entry]:
         """Return the entries that exist."""
@@ -155,7 +156,7 @@ class Store:
         if not first_sequences:
             return notes
         keys = [{"type": key.kind, "id": key.entity_id, "seq": first} for key, first in first_sequences.items()]
-        for type_, id_, sequence, transaction, data, code, error in self._query(self._notes_sql, keys=json.dumps(keys)):
+        for type_, id_, sequence, transaction, data, code, error in self.query(self._notes_sql, keys=json.dumps(keys)):
             note = Note.from_data(data and json.loads(data))
             is_dismissed = code in OPERATOR_ACTION_CODES or (error or "").endswith(REPLACED_AFTER_SKIP)
             notes[Key.from_entity(type_, id_)].append(EmittedNote(note, sequence, transaction, is_dismissed))
@@ -185,34 +186,44 @@ class Store:
 
     def list_known(self, keys: Collection[Key]) -> list[Key]:
         """Return the rows that have an entry, and so may have a record."""
-        return [Key.from_entity(*each) for each in self._query(_LIST_KNOWN_SQL, keys=_encode_keys(keys))]
+        return [Key.from_entity(*each) for each in self.query(_LIST_KNOWN_SQL, keys=_encode_keys(keys))]
 
     def list_linking(self, keys: Iterable[Key]) -> list[Key]:
         """Return the rows that linked to one of these at an attempt that has not succeeded."""
         links = encode_array([key.entity for key in keys])
-        return [Key.from_entity(*each) for each in self._query(_LIST_LINKING_SQL, links=links)]
+        return [Key.from_entity(*each) for each in self.query(_LIST_LINKING_SQL, links=links)]
 
-    def list_waiting(self, key: Key, event_id: str, limit: int) -> list[Key]:
+    def list_waiting(self, key: Key, event_id: str, limit: int, rejected_before: float = 0) -> list[Key]:
         """Return the rows of the same kind and account whose events wait behind this one, and could be sent now.
 
-        Other batches of that kind and account wait here until the transaction ends.
+        They include the rows whose provisional rejection is older than ``rejected_before``. Other batches of that kind
+        and account wait here until the transaction ends.
         """
         lane = {"type": f"sync.{self.destination}.{key.kind}", "account": key.account or ""}
-        self._query(LOCK_BATCHES_SQL, **lane)
-        found = self._query(WAITING_ROWS_SQL, **lane, event_id=event_id, limit=str(limit), only_provider="")
+        self.query(LOCK_BATCHES_SQL, **lane)
+        found = self.query(
+            WAITING_ROWS_SQL,
+            **lane,
+            event_id=event_id,
+            limit=str(limit),
+            rejected_before=str(rejected_before),
+            only_provider="",
+        )
         return list(dict.fromkeys(Key.from_entity(key.kind, entity_id) for (entity_id,) in found))
 
-    def find_reference(self, kind: str, account: str | None, record_id: str) -> str | None:
-        """Return the reference of the account's row that has this record, or None."""
-        found = self._query(_LIST_CLAIMING_SQL, kind=kind, record_id=record_id)
+    def read_holders(self, kind: str, account: str | None, record_ids: Collection[str]) -> dict[Key, Entry]:
+        """Return the entries of the account's rows that have one of these records."""
+        if not record_ids:
+            return {}
+        found = self.query(_LIST_CLAIMING_SQL, kind=kind, record_ids=encode_array(list(record_ids)))
         keys = [Key.from_entity(kind, entity_id) for (entity_id,) in found]
         entries = self.read([key for key in keys if key.account == account])
-        return next((key.reference for key, entry in entries.items() if entry.state.record_id == record_id), None)
+        return {key: entry for key, entry in entries.items() if entry.state.record.id in record_ids}
 
     def list_synced(self, kind: str, account: str | None, after: Key | None, limit: int) -> list[Key]:
         """Return a page of the rows that have a state. With ``account``, return only that account's."""
         first = after.entity_id if after else to_stored_name(account, "")
-        found = self._query(_LIST_SYNCED_SQL, kind=kind, after=first, limit=str(limit))
+        found = self.query(_LIST_SYNCED_SQL, kind=kind, after=first, limit=str(limit))
         keys = [Key.from_entity(kind, entity_id) for (entity_id,) in found]
         return [key for key in keys if account in {None, key.account}]
 
@@ -226,13 +237,13 @@ class Store:
         if not keys:
             return {}
         entries = {}
-        for found in self._query(_READ_SQL.format(lock=lock), keys=_encode_keys(keys)):
+        for found in self.query(_READ_SQL.format(lock=lock), keys=_encode_keys(keys)):
             type_, id_, remote_id, revision, is_stale, url_hash, state_json, read_at = found
             if remote_id == DELETED:
                 stored = StoredId(None, revision, is_stale=False, url_hash=None)
             else:
                 stored = StoredId(remote_id, revision, is_stale, url_hash)
-            state = adopt_stored_id(SyncState.from_json(json.loads(state_json or "{}")), stored)
+            state = follow_stored_id(SyncState.from_json(json.loads(state_json or "{}")), stored, read_at)
             entries[Key.from_entity(type_, id_)] = Entry(state, stored, read_at)
         return entries
 
@@ -245,7 +256,8 @@ class Store:
                 raise StoreAccessError(advice) from None
             raise
 
-    def _query(self, sql: str, **parameters: str) -> Rows:
+    def query(self, sql: str, **parameters: str) -> Rows:
+        """Run a query that may also name the parameter ``destination``."""
         return self._run(Statement(sql, {"destination": self.destination, **parameters}))
 
     def _execute(self, sql: str, **parameters: str) -> None:

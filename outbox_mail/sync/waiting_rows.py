@@ -30,15 +30,19 @@ WAITING_ROWS_SQL: Final = f"""
                 SELECT own.created_at FROM outbox_event_deliveries own
                 WHERE own.event_id = CAST(%(event_id)s AS uuid) AND own.destination = %(destination)s)
             ORDER BY sent_at, created_at LIMIT {_MAX_READ_DELIVERIES}) m
-        WHERE m.type = %(type)s AND coalesce(m.account, '') = %(account)s AND m.status = 'PENDING' AND m.due_at <= now()
-            AND NOT EXISTS (
-                SELECT FROM outbox_event_remote_ids r
-                WHERE r.entity_type = m.entity_type AND r.entity_id = m.entity_id AND r.destination = m.destination
-                    AND (r.sync_state -> 'tried_fingerprint' IS NOT NULL
+        WHERE m.type = %(type)s AND coalesce(m.account, '') = %(account)s AND m.status = 'PENDING'
+            AND coalesce((
+                SELECT CASE
+                    WHEN r.sync_state -> 'rejected_sequence' IS NOT NULL
+                        THEN CAST(r.sync_state ->> 'rejected_at' AS float8) < CAST(%(rejected_before)s AS float8)
+                    WHEN r.sync_state -> 'tried_fingerprint' IS NOT NULL
                         OR CAST(r.sync_state ->> 'lease_ends_at' AS float8) > extract(epoch FROM clock_timestamp())
                         OR CAST(r.sync_state ->> 'batch_sequence' AS bigint)
-                            >= (SELECT e.seq FROM outbox_events e WHERE e.id = m.event_id))
-                OFFSET 0)
+                            >= (SELECT e.seq FROM outbox_events e WHERE e.id = m.event_id)
+                        THEN false END
+                FROM outbox_event_remote_ids r
+                WHERE r.entity_type = m.entity_type AND r.entity_id = m.entity_id AND r.destination = m.destination
+            ), m.due_at <= now())
         OFFSET 0) m
     WHERE {build_pending_state_sql(EVENTS)} NOT IN ('{MessageState.PAUSED}', '{MessageState.BLOCKED}')
         AND NOT EXISTS ({BLOCKERS_SQL} OFFSET 0)

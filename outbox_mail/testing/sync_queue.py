@@ -24,6 +24,7 @@ from outbox_mail.outbox.records import ProviderAcceptance, ProviderCall
 from outbox_mail.sync.rows import Key
 from outbox_mail.sync.source import Source
 from outbox_mail.sync.store import Store
+from outbox_mail.sync.transitions import end_creation
 from outbox_mail.testing.borrowed_connection import BorrowedConnection
 
 CHANNEL: Final = EventChannel(ConfiguredDestinations().source)
@@ -74,8 +75,8 @@ class SyncQueue:
         with self._source.orm.begin() as handle:
             store = Store(handle, self._name)
             entry = store.lock([key]).get(key)
-            if entry and entry.state.creation_ends_at:
-                store.save({key: replace(entry.state, creation_ends_at=_LONG_AGO)})
+            if entry and entry.state.attempt.creation_ends_at:
+                store.save({key: end_creation(entry.state, _LONG_AGO)})
 
     def mark_sent(self, message: EventMessage, remote_id: str | None) -> None:
         """Record a successful attempt, and store the id that it has returned."""
