@@ -46,7 +46,8 @@ _OTHER_MODULES: Final = {
     "events": "See [Call an API](../how-to/call-an-api.md) and [Receive events](../how-to/receive-events.md).",
     "manifests": "See [Write a template](../how-to/write-a-template.md).",
     "providers": "See [Write a plug-in](../how-to/add-a-provider.md).",
-    "sync": "See [Keep an ERP in step](../how-to/keep-an-erp-in-step.md) and [Sync rules](sync.md).",
+    "sync": "See [Keep an ERP in step](../how-to/keep-an-erp-in-step.md), "
+    "[Join an ERP that already has records](../how-to/join-an-existing-erp.md) and [Sync rules](sync.md).",
     "testing": "See [Test your email](../how-to/test-emails.md).",
     "testing.syncs": "See [Test your sync](../how-to/keep-an-erp-in-step.md#test-your-sync).",
 }

@@ -15,29 +15,33 @@ from outbox_mail.outbox.write.current_account import NO_ACCOUNT, NoAccount
 from outbox_mail.sync.api import Api, defines_method
 from outbox_mail.sync.kinds import Kind
 from outbox_mail.sync.orm import Orm
+from outbox_mail.sync.preview.result import Preview
 from outbox_mail.sync.saves import SaveReporter
 from outbox_mail.sync.scan import Scan, SyncCounts
 from outbox_mail.sync.source import Source
 lazy from outbox_mail.events.destinations.api.event import ApiEvent
 lazy from outbox_mail.sync.attempt import deliver_event
 lazy from outbox_mail.sync.django_orm import DjangoOrm
+lazy from outbox_mail.sync.preview.scan import PreviewScan
 lazy from outbox_mail.sync.sqlalchemy_orm import SqlAlchemyOrm
 
 _MAX_BATCH_SIZE: Final = 1000
+_BATCH_METHODS: Final = ("create_many", "update_many", "match")
 
 
 class Sync:
     """Keeps the records of one destination in step with the rows of some models. Name it in the destination's ``call``.
 
-    The destination receives what the application has changed, and nothing else. Only ``repair()`` and a replay
+    It creates a row's record once, writes only to records that are its own, and writes only what the application has
+    changed. If it cannot be sure, the row's event becomes a dead letter that says why. Only ``repair()`` and a replay
     overwrite a field that the application has not changed.
 
     Args:
         destination: The name in the destinations file. The destination must subscribe to ``sync.NAME.*``.
         api: Your subclass of ``Api``, which makes the requests.
         kinds: The models. List those that others link to first.
-        sessions: A synchronous SQLAlchemy ``sessionmaker`` for the primary database. Workers, ``catch_up()`` and
-            ``repair()`` read the rows through it. Omit it for Django models.
+        sessions: A synchronous SQLAlchemy ``sessionmaker`` for the primary database. Workers, ``catch_up()``,
+            ``repair()`` and ``preview()`` read the rows through it. Omit it for Django models.
         account_context: A function that takes an account's id, and returns a context manager in which that account's
             rows are visible, such as ``schema_context`` of django-tenants. Workers enter it for each event.
 
@@ -157,7 +161,11 @@ class Sync:
     def link(self, handle: Any, kind: str, id: Any, remote_id: str | int | UUID) -> None:  # noqa: A002 - the usual name
         """Declare that the destination already has a row as it is now, for example because the record began there.
 
-        Call it in the transaction that inserts the row. Otherwise a worker may create a second record first.
+        Call it in the transaction that inserts the row. Otherwise a worker may create a second record first. It also
+        resolves a dead letter that is unsure of a row's record. A linked record is never deleted.
+
+        A row that already has a record keeps its unsent changes. It may be linked to another row's record, as after a
+        merge in the destination.
 
         Args:
             handle: As in ``changed()``.
@@ -166,7 +174,7 @@ class Sync:
             remote_id: The id of the record. It need not have the row's reference.
 
         Raises:
-            InvalidRequestError: The row does not exist, or another row already has the record.
+            InvalidRequestError: The row does not exist, or it has no record yet and another row has this one.
         """
         self._reporter.link(handle, self.source.get_kind(kind), id, remote_id)
 
@@ -251,6 +259,10 @@ class Sync:
     ) -> SyncCounts:
         """Emit events that overwrite whatever differs in the destination, including what its own users have changed.
 
+        A row whose record is gone gets a new one, and a row without a record adopts the one that has its reference. A
+        created record that lacks the reference and was never read is not overwritten: its row becomes the dead letter
+        ``sync_record_unconfirmed``. To see the effect first, call ``preview(repair=True)``.
+
         Args:
             kind: The name of the only ``Kind`` to repair.
             ids: The primary keys of the only rows to repair, at their kind's priority. Without it, the events have bulk
@@ -258,10 +270,42 @@ class Sync:
             account: As in ``catch_up()``.
             progress: As in ``catch_up()``.
         """
-        if ids is not None and kind is None:
-            raise InvalidRequestError("kind", "is required with ids", "Pass the name of the rows' Kind")
+        _require_kind(kind, ids)
         scan = Scan(self.source, kind, account, progress)
         return scan.repair() if ids is None else scan.repair_rows(ids)
+
+    def preview(
+        self,
+        kind: str | None = None,
+        ids: Iterable[Any] | None = None,
+        *,
+        repair: bool = False,
+        account: Account | NoAccount | str | int | UUID | None = None,
+        progress: Callable[[dict[str, int]], object] | None = None,
+    ) -> Preview:
+        """Return what ``catch_up()`` and the waiting events would do to the records, without writing anything.
+
+        The rows and records are read when you iterate over the result or save it. The requests use the destination's
+        client and rate, so the process needs the workers' settings. No worker has to run.
+
+        Args:
+            kind: The name of the only ``Kind`` to list.
+            ids: The primary keys of the only rows to list.
+            repair: Whether to list what ``repair()`` would do instead, which is every field that differs.
+            account: As in ``catch_up()``.
+            progress: A function that receives a dict with the number of rows that were ``"checked"`` so far, and the
+                number for each action.
+
+        Raises:
+            InvalidRequestError: An argument is invalid.
+        """
+        _require_kind(kind, ids)
+        return Preview(PreviewScan(self.source, self.api, kind, ids, account, is_repair=repair).run, progress)
+
+
+def _require_kind(kind: str | None, ids: Iterable[Any] | None) -> None:
+    if ids is not None and kind is None:
+        raise InvalidRequestError("kind", "is required with ids", "Pass the name of the rows' Kind")
 
 
 def _open_orm(kinds: Sequence[Kind], sessions: Any) -> Orm:
@@ -280,7 +324,7 @@ def _validate_api(api: Any) -> None:
         raise InvalidRequestError("api", "must be a subclass of Api", "Pass the class, not an instance")
     if missing := sorted(api.__abstractmethods__):
         raise InvalidRequestError("api", f"{api.__name__} lacks {', '.join(missing)}", "Define these methods")
-    for name in ("fetch", "search", "create", "update", "delete", "create_many", "update_many"):
+    for name in ("fetch", "search", "match", "create", "update", "delete", "create_many", "update_many"):
         method = getattr(api, name)
         if inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method):
             raise InvalidRequestError("api", f"{api.__name__}.{name}() is async", "Define it with def")
@@ -314,6 +358,6 @@ def _validate_batch_sizes(api: type[Api], kinds: Sequence[Kind]) -> None:
         field = f"kinds[{index}].batch_size"
         if type(kind.batch_size) is not int or not 1 <= kind.batch_size <= _MAX_BATCH_SIZE:
             raise InvalidRequestError(field, "is not valid", f"Use an integer from 1 to {_MAX_BATCH_SIZE}")
-        if kind.batch_size > 1 and not (defines_method(api, "create_many") or defines_method(api, "update_many")):
-            advice = "Define create_many(), update_many() or both"
-            raise InvalidRequestError(field, f"has no effect, because {api.__name__} cannot write batches", advice)
+        if kind.batch_size > 1 and not any(defines_method(api, name) for name in _BATCH_METHODS):
+            advice = "Define create_many(), update_many() or match()"
+            raise InvalidRequestError(field, f"has no effect, because {api.__name__} has no method for batches", advice)

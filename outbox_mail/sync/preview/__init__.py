@@ -1,0 +1,1 @@
+"""Says what a sync would do, without writing anything."""
