@@ -13,7 +13,7 @@ from tests.support.mock_apis.example_deployment import ORDER, configure_example,
 from tests.support.mock_apis.server import Response
 
 PAGE = (Path(__file__).parents[2] / "docs/operations/runbooks.md").read_text()
-RUNBOOK = PAGE.partition("\n## The ERP was restored from a backup\n")[2].partition("\n## ")[0]
+RUNBOOK = PAGE.partition("\n### With any other function\n")[2].partition("\n## ")[0]
 
 
 class Shop:

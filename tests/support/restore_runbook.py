@@ -14,6 +14,7 @@ from tests.support.logins import build_role_url
 
 _DOCS = Path(__file__).parents[2] / "docs/operations"
 _SECTION = (_DOCS / "runbooks.md").read_text().partition("\n## A backup was restored\n")[2].partition("\n## ")[0]
+_SECTION, _, SYNC_CHECK = _SECTION.partition("\n### Check the records of a Sync\n")
 _PROCEDURE, _, CANCELLATION = _SECTION.partition("\n### Cancel what was already sent\n")
 STEPS = re.split(r"^\d+\. ", _PROCEDURE, flags=re.MULTILINE)
 """The introduction, followed by the numbered steps."""

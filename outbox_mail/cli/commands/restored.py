@@ -25,8 +25,8 @@ def restored(by: options.OperatorName = None, json: options.Json = False) -> Non
     """Prepare a database that was restored from a backup.
 
     Pauses email and events, skips the event numbers that may have been used since the backup, and marks the unsent
-    events as possibly sent. Then prints what is left to do. Run it before you start your application and the services.
-    It is safe to run again.
+    events as possibly sent. The destination of each Sync gets a pause of its own, which resume all does not end. Then
+    prints what is left to do. Run it before you start your application and the services. It is safe to run again.
     """
     with connect_database(response_timeout_seconds=_TIMEOUT_SECONDS) as connection:
         report = prepare_restored_database(connection, by=get_operator_name(by))
@@ -40,9 +40,9 @@ def restored(by: options.OperatorName = None, json: options.Json = False) -> Non
 
 def _describe_report(report: RestoreReport) -> Iterator[str]:
     yield "Email and events are paused until they are resumed."
-    for channel, hold in report.kept_pauses.items():
+    for name, hold in (*report.kept_pauses.items(), *report.kept_sync_pauses.items()):
         yield (
-            f"The backup has its own pause of {channel}, by {hold.held_by}: {hold.reason}. "
+            f"The backup has its own pause of {name}, by {hold.held_by}: {hold.reason}. "
             "It is kept without an end time, so resume it when its cause is gone."
         )
     yield f"Entities whose next {SKIPPED_NUMBERS:,} event numbers were skipped: {report.entities:,}"
@@ -53,5 +53,12 @@ def _describe_report(report: RestoreReport) -> Iterator[str]:
         yield f"{number}. {step}"
     yield "5. Resume delivery:" if report.resume_commands else "5. Delivery stays paused, as it was in the backup."
     for command in report.resume_commands:
+        yield f"     {command}"
+    if report.sync_resume_commands:
+        yield (
+            "   The destination of each Sync stays paused, because its records may be newer than the restored rows. "
+            'Compare them with preview(repair=True), as in "Check the records of a Sync", and only then resume it:'
+        )
+    for command in report.sync_resume_commands.values():
         yield f"     {command}"
     yield "6. When the backlog is delivered, repeat each erasure of a person or an account since the backup."

@@ -12,6 +12,8 @@ from outbox_mail.mail.outbox import MAIL
 from outbox_mail.operations import restore
 from outbox_mail.operations.holds.listing import list_holds
 from outbox_mail.operations.holds.pause_resume import pause
+from outbox_mail.sync.rows import Key
+from outbox_mail.sync.store import Store
 from tests.support.commands import InProcessRunner
 from tests.support.emails import insert_email
 from tests.support.event_routes import configure, set_workers
@@ -106,3 +108,41 @@ def test_printed_commands_keep_the_pauses_of_the_backup(connection, run, paused)
         assert run(*shlex.split(command)[1:]).code == 0
     assert (claim_message(connection, MAIL, email, provider=None) is None) == (MAIL in paused)
     assert (claim_event(connection, event) is None) == (EVENTS in paused)
+
+
+@pytest.mark.parametrize("pattern", ["sync.erp.*", "*"])
+def test_sync_stays_paused_until_its_own_command_is_run(connection, run, pattern):
+    destinations = configure("erp", pattern) | configure("audit", "*")
+    set_workers(connection, destinations)
+    event = emit(connection, "sync.erp.order", {}, entity=("order", 1))
+    if pattern == "*":
+        store = Store(connection, "erp")
+        store.save({key: entry.state for key, entry in store.lock([Key("order", "2", None)], create=True).items()})
+    route_events(connection, destinations)
+    deliveries = dict(
+        connection.execute(
+            "SELECT destination, id FROM outbox_event_deliveries WHERE event_id = %s", [event]
+        ).fetchall()
+    )
+
+    printed, report = run("restored").out, run("restored", "--json").json
+    assert run("resume", "all", "--kind", "pause").code == 0
+
+    assert claim_message(connection, EVENTS, deliveries["audit"], provider=None)
+    assert claim_message(connection, EVENTS, deliveries["erp"], provider=None) is None
+    [command] = report["sync_resume_commands"].values()
+    assert command in printed
+    assert report["kept_sync_pauses"] == {}
+    assert run(*shlex.split(command)[1:]).code == 0
+    assert claim_message(connection, EVENTS, deliveries["erp"], provider=None)
+
+
+def test_backups_own_pause_of_a_sync_is_reported_and_does_not_end(connection, run):
+    set_workers(connection, configure("erp", "sync.erp.*"))
+    assert run("events", "pause", "destination", "erp", "--until", "1h", "--reason", "stocktaking").code == 0
+
+    printed = run("restored").out
+    run("resume", "all")
+
+    assert "stocktaking" in printed
+    assert [(hold.value, hold.until) for hold in list_holds(connection, EVENTS)] == [("erp", None)]
