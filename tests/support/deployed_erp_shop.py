@@ -8,6 +8,7 @@ import pytest
 
 from outbox_mail.sync import Sync
 from tests.support.deployment import Deployment
+from tests.support.erp_matching import build_kinds
 from tests.support.erp_shop import KINDS, Erp, ErpShop, format_destination
 from tests.support.mock_apis.rest_erp import MockRestErp
 
@@ -15,20 +16,23 @@ from tests.support.mock_apis.rest_erp import MockRestErp
 class DeployedShop(ErpShop):
     """Until ``start()``, its events queue up as they do in an outage."""
 
-    def __init__(self, deployment: Deployment, connection: psycopg.Connection[Any], erp: MockRestErp) -> None:
+    def __init__(
+        self, deployment: Deployment, connection: psycopg.Connection[Any], erp: MockRestErp, *, matches: bool = False
+    ) -> None:
         super().__init__(connection, deployment.database_url, erp)
         self.deployment = deployment
         self.uses_celery = False
         self.batch_size = 1
         self.options: dict[str, object] = {}
         """Further keys of the destination."""
-        self.sync = Sync("erp", Erp, list(KINDS.values()), sessions=self.sessions)
+        self._call = f"tests.support.erp_shop_worker:{'matching_erp' if matches else 'erp'}"
+        self.sync = Sync("erp", Erp, build_kinds() if matches else list(KINDS.values()), sessions=self.sessions)
         self.sync.watch()
 
     def start(self) -> None:
         options = "".join(f"{name} = {value!r}\n" for name, value in self.options.items())
         file = self.deployment.folder / "destinations.toml"
-        file.write_text(format_destination("erp", self.erp, "tests.support.erp_shop_worker:erp") + options)
+        file.write_text(format_destination("erp", self.erp, self._call) + options)
         self.deployment.environment |= {
             "OUTBOX_MAIL_DESTINATIONS": str(file),
             "SHOP_BATCH_SIZE": str(self.batch_size),
@@ -55,5 +59,14 @@ class DeployedShop(ErpShop):
 def deployed_shop(deployment: Deployment, connection: psycopg.Connection[Any]) -> Iterator[DeployedShop]:
     with MockRestErp() as erp:
         shop = DeployedShop(deployment, connection, erp)
+        yield shop
+        shop.engine.dispose()
+
+
+@pytest.fixture
+def matching_shop(deployment: Deployment, connection: psycopg.Connection[Any]) -> Iterator[DeployedShop]:
+    """A shop with the kinds and the ``Api`` of ``erp_matching.py``."""
+    with MockRestErp() as erp:
+        shop = DeployedShop(deployment, connection, erp, matches=True)
         yield shop
         shop.engine.dispose()

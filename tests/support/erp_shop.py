@@ -24,6 +24,8 @@ class Customer(Base):
     phone = Column(Text)
     login_count = Column(Integer, default=0)
     tenant = Column(Text)
+    email = Column(Text)
+    town = Column(Text)
 
 
 class Product(Base):
@@ -32,6 +34,7 @@ class Product(Base):
     name = Column(Text, default="A name")
     archived = Column(Boolean, default=False)
     stock = Column(Integer, default=0)
+    sku = Column(Text)
 
 
 class Order(Base):
@@ -180,6 +183,16 @@ class ErpShop:
         with self.sessions.begin() as session:
             session.merge(MODELS[kind](id=id_, **fields))
 
+    def save_all(self, kind: str, fields_by_id: dict[int, Record]) -> None:
+        """Create or change several rows in one transaction."""
+        with self.sessions.begin() as session:
+            for id_, fields in fields_by_id.items():
+                session.merge(MODELS[kind](id=id_, **fields))
+
+    def link(self, kind: str, id_: int, remote_id: int) -> None:
+        with self.sessions.begin() as session:
+            self.sync.link(session, kind, id_, remote_id)
+
     def receive(self, kind: str, id_: int, **fields: Any) -> None:
         """Apply a change that the ERP has reported."""
         with self.sessions.begin() as session, self.sync.receiving(session):
@@ -188,6 +201,13 @@ class ErpShop:
     def delete(self, kind: str, id_: int) -> None:
         with self.sessions.begin() as session:
             session.delete(session.get(MODELS[kind], id_))
+
+    def delete_all(self, *rows: tuple[str, int]) -> None:
+        """Delete several rows in one transaction, in the given order."""
+        with self.sessions.begin() as session:
+            for kind, id_ in rows:
+                session.delete(session.get(MODELS[kind], id_))
+                session.flush()
 
     def pay(self, order_id: int, cents: int) -> None:
         with self.sessions.begin() as session:
@@ -215,6 +235,13 @@ class ErpShop:
 
     def remove_record(self, kind: str, id_: int) -> None:
         del self.erp.tables[TABLES[kind]][self.get_record(kind, id_)["id"]]
+
+    def let_time_pass(self) -> None:
+        """End the waits for the creations and batches that had no result."""
+        for name in ("creation_ends_at", "lease_ends_at"):
+            sql = """UPDATE outbox_event_remote_ids SET sync_state = sync_state || jsonb_build_object(%(name)s::text, 1)
+                WHERE sync_state ? %(name)s"""
+            self.connection.execute(sql, {"name": name})
 
     def list_unsent(self) -> list[str]:
         """Return the events that are neither sent nor replaced, as "ENTITY_TYPE [ERROR_CODE]"."""

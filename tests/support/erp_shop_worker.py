@@ -3,6 +3,7 @@
 import os
 
 from outbox_mail.sync import Sync
+from tests.support.erp_matching import MatchingErp, build_kinds
 from tests.support.erp_shop import BulkErp, build_batched_kinds, build_sessions
 
 
@@ -10,5 +11,6 @@ class ConfiguredErp(BulkErp):
     search_delay_seconds = float(os.environ["SHOP_SEARCH_DELAY_SECONDS"])
 
 
-kinds = build_batched_kinds(int(os.environ["SHOP_BATCH_SIZE"]))
-erp = Sync("erp", ConfiguredErp, kinds, sessions=build_sessions(os.environ["SHOP_DATABASE_URL"]))
+batch_size, sessions = int(os.environ["SHOP_BATCH_SIZE"]), build_sessions(os.environ["SHOP_DATABASE_URL"])
+erp = Sync("erp", ConfiguredErp, build_batched_kinds(batch_size), sessions=sessions)
+matching_erp = Sync("erp", MatchingErp, build_kinds(batch_size), sessions=sessions)

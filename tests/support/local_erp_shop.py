@@ -30,6 +30,8 @@ MODULE = "local_erp_shop_calls"
 """The name under which the destinations file finds the attributes of ``LocalShop.calls``."""
 
 Handler = Callable[[Callable[[], Response | None]], Response | None]
+SortKey = Callable[[str, int], Any]
+"""Returns the position of a row's event among the waiting ones. It receives the row's kind and primary key."""
 
 
 class RecordingErp(MockRestErp):
@@ -61,6 +63,10 @@ class RecordingErp(MockRestErp):
 
     def list_updates(self) -> list[Any]:
         return [request.parse_json() for request in self.requests if request.method == "PATCH"]
+
+    def list_writes(self) -> list[str]:
+        """Return the requests that are not reads, as "METHOD PATH"."""
+        return [f"{each.method} {each.path.removeprefix('/api/')}" for each in self.requests if each.method != "GET"]
 
     def respond(self, request: Request) -> Response | None:
         self.requests.append(request)
@@ -109,23 +115,26 @@ class LocalShop(ErpShop):
         [(delivery_id,)] = self.connection.execute(sql, [kind, str(id_)])
         self._pipeline.run_job(DeliveryJob(delivery_id, is_isolated=True, **options))
 
-    def attempt_each(self) -> None:
-        """Attempt each waiting event once, whatever its delay."""
+    def attempt_each(self, order: SortKey | None = None, limit: int | None = None) -> None:
+        """Attempt each waiting event once, whatever its delay. By default, the oldest goes first."""
         self.route()
         sql = f"""
             WITH due AS (UPDATE {EVENTS.table} SET due_at = now() WHERE status = 'PENDING' RETURNING *)
-            SELECT id FROM due ORDER BY created_at, ordering_seq"""
-        for (id_,) in self.connection.execute(sql).fetchall():
+            SELECT id, entity_type, entity_id FROM due ORDER BY created_at, ordering_seq"""
+        waiting = self.connection.execute(sql).fetchall()
+        if order:
+            waiting.sort(key=lambda each: order(each[1], int(each[2])))
+        for id_, *_ in waiting[:limit]:
             self._pipeline.run_job(DeliveryJob(id_, is_isolated=True))
         self.route()
 
-    def deliver(self) -> list[str]:
+    def deliver(self, order: SortKey | None = None) -> list[str]:
         """Attempt the events until they make no more progress, and return ``list_unsent()``."""
         sql = f"SELECT id, status, error_code FROM {EVENTS.table} ORDER BY id"
         self.route()
         for _ in range(20):
             before = self.connection.execute(sql).fetchall()
-            self.attempt_each()
+            self.attempt_each(order)
             if self.connection.execute(sql).fetchall() == before:
                 return self.list_unsent()
         raise AssertionError(f"The events do not settle: {self.list_unsent()}")

@@ -12,6 +12,8 @@ Record = dict[str, Any]
 
 INCOMPLETE_NAME = "?"
 """A name that the ERP accepts for a customer or a product, but with which it rejects their orders."""
+_LINKS = {"customers": ("orders", "customer"), "orders": ("invoices", "order")}
+"""For each table, the table and the field that link to it."""
 
 
 class MockRestErp(MockApi):
@@ -32,6 +34,12 @@ class MockRestErp(MockApi):
         """Whether invoices, archived records and cancelled orders cannot be edited."""
         self.remembers_keys = True
         """Whether the answer to each idempotency key is stored, including an error."""
+        self.drops_references = False
+        """Whether a new record's reference is ignored, as an unknown field would be."""
+        self.reuses_customers = False
+        """Whether creating a customer returns the one that already has the email, unchanged."""
+        self.protects_linked_records = False
+        """Whether a customer who has orders, or an order that has invoices, cannot be deleted."""
         self._request_times: deque[float] = deque()
         self.restore(({name: {} for name in ("customers", "products", "orders", "invoices")}, 900))
         self._empty = self.back_up()
@@ -61,6 +69,22 @@ class MockRestErp(MockApi):
         with self.lock:
             self._store(table, self.tables[table][id_] | fields)
 
+    def merge(self, table: str, duplicate_id: int, survivor_id: int, *, moves_reference: bool) -> None:
+        """Delete a duplicate as a clerk would, and move its documents to a record that keeps its own values."""
+        with self.lock:
+            duplicate = self.tables[table].pop(duplicate_id)
+            if moves_reference:
+                self._store(table, self.tables[table][survivor_id] | {"reference": duplicate["reference"]})
+            for document in self.list_documents(table, duplicate_id):
+                self._store(_LINKS[table][0], document | {_LINKS[table][1]: survivor_id})
+
+    def list_documents(self, table: str, id_: int) -> list[Record]:
+        """Return a customer's orders, or an order's invoices."""
+        if table not in _LINKS:
+            return []
+        linking_table, field = _LINKS[table]
+        return [each for each in self.tables[linking_table].values() if each.get(field) == id_]
+
     def find(self, table: str, reference: object) -> list[Record]:
         """Return the records that have a reference."""
         with self.lock:
@@ -74,20 +98,40 @@ class MockRestErp(MockApi):
         self.counts[request.method] += 1
         if id_ in {"bulk", "import"}:
             return self._write_rows(table, request.parse_json(), is_atomic=id_ == "import")
-        if not id_:
-            return self._create(table, request) if request.method == "POST" else self._search(table, request)
+        if id_ in {"", "lookup"}:
+            read = self._look_up if id_ else self._search
+            return self._create(table, request) if request.method == "POST" else read(table, request)
         record = self.tables[table].get(int(id_))
         if record is None:
             return Response(404, {"message": "Not found"})
         if request.method == "DELETE":
-            del self.tables[table][record["id"]]
-            return Response(204)
+            return self._delete(table, record["id"])
         return Response(200, record) if request.method == "GET" else self._update(table, record, request.parse_json())
+
+    def _look_up(self, table: str, request: Request) -> Response:
+        """Return the records that have any of the given values, such as an email or a SKU."""
+        self.counts["lookup"] += 1
+        records = self.tables[table].values()
+        return Response(200, [each for each in records if any(each.get(a) == b for a, b in request.query_fields)])
+
+    def _delete(self, table: str, id_: int) -> Response:
+        if self.protects_linked_records and self.list_documents(table, id_):
+            self.counts["rejected"] += 1
+            return Response(422, {"message": "The record has documents"})
+        del self.tables[table][id_]
+        return Response(204)
+
+    def _insert(self, table: str, fields: Record) -> Response:
+        if self.reuses_customers and table == "customers" and fields["email"]:
+            for record in self.tables[table].values():
+                if record.get("email") == fields["email"]:
+                    return Response(200, record)
+        return self._save(table, self._build_record(fields | {"reference": None} if self.drops_references else fields))
 
     def _write_row(self, table: str, row: Record) -> Record:
         self.counts["bulk rows"] += 1
         if "id" not in row:
-            response = self._save(table, self._build_record(row))
+            response = self._insert(table, row)
         elif row["id"] in self.tables[table]:
             # Unlike a single update, this one can also edit a closed record.
             response = self._save(table, self.tables[table][row["id"]] | row)
@@ -154,7 +198,7 @@ class MockRestErp(MockApi):
     def _create(self, table: str, request: Request) -> Response:
         key = request.headers["Idempotency-Key"]
         if key not in self.answers or not self.remembers_keys:
-            self.answers[key] = request.body, self._save(table, self._build_record(request.parse_json()))
+            self.answers[key] = request.body, self._insert(table, request.parse_json())
         body, response = self.answers[key]
         if body != request.body:
             self.counts["reused key"] += 1
@@ -181,6 +225,10 @@ class MockRestErp(MockApi):
             if order is None or (order["status"] == "cancelled" and record["cents"] > 0):
                 return "The order is not open"
             return "The amount is too large" if record["cents"] >= 10**6 else None
+        if record.get("sku") and any(
+            each.get("sku") == record["sku"] and each["id"] != record.get("id") for each in self.tables[table].values()
+        ):
+            return "The SKU is in use"
         if table != "orders":
             return "The name is empty" if record["name"] == "" else None
         related = [self.tables["products"].get(line["product"]) for line in record["lines"]]

@@ -1,14 +1,17 @@
 """A ``Sync`` keeps its promise in real processes, whatever the ERP's habits, users and outages."""
 
+import time
+
 import pytest
 
-from tests.support.deployed_erp_shop import DeployedShop, deployed_shop
+from tests.support.deployed_erp_shop import DeployedShop, deployed_shop, matching_shop
 from tests.support.erp_habits import DEADLINE_SECONDS, HABITS, start_shop
 from tests.support.erp_history import History
+from tests.support.erp_ownership_history import OwnershipHistory
 from tests.support.erp_shop import Product
 from tests.support.tiers import defer_further_cases
 
-__all__ = ["deployed_shop"]
+__all__ = ["deployed_shop", "matching_shop"]
 
 
 @pytest.mark.parametrize("habit", HABITS)
@@ -81,3 +84,29 @@ def test_each_field_holds_the_value_of_whoever_changed_it_last(
         assert shop.erp.counts["slow batch"]
     # Every operator action is recorded in the audit log, and so is the circuit breaker's work.
     assert shop.deployment.query("SELECT action FROM outbox_journal WHERE done_by <> 'system'") == []
+
+
+@pytest.mark.parametrize("seed", defer_further_cases(range(8), keep=1))
+def test_merges_deletions_and_strangers_never_cause_a_second_record_or_a_wrong_write(
+    matching_shop: DeployedShop, seed: int
+) -> None:
+    shop = matching_shop
+    shop.batch_size, shop.erp.drops_references, shop.uses_celery = (
+        (1 if seed & 1 else 10),
+        bool(seed & 2),
+        bool(seed & 4),
+    )
+    shop.options["deadline_seconds"] = DEADLINE_SECONDS
+
+    def hurry() -> None:
+        shop.connection.execute("""UPDATE outbox_event_deliveries SET due_at = now() WHERE id IN (
+            SELECT id FROM outbox_event_deliveries WHERE status = 'PENDING' FOR UPDATE SKIP LOCKED)""")
+        time.sleep(0.3)
+
+    history = OwnershipHistory(shop, seed, hurry, matches=True, is_concurrent=True)
+    shop.start()
+
+    for _ in range(4):
+        history.play_round(steps=8)
+
+    assert history.counts["merge"]
