@@ -79,7 +79,8 @@ class TrytonApi(Api):
     def search(self, kind: str, references: list[str]) -> list[Record]:
         """Return the records that have these references."""
         _, key, _ = MODELS[kind]
-        return self._read(kind, [key, "in", references])
+        # A count shares its product's record, which is not a stranger's. It is safe to send again.
+        return [] if kind == "stock" else self._read(kind, [key, "in", references])
 
     def create(self, kind: str, fields: Record) -> int:
         """Create the record. If a second request fails, the next attempt finds the record and calls ``update()``."""

@@ -41,7 +41,7 @@ class Found(NamedTuple):
             raise build_rejection(
                 "sync_record_unconfirmed",
                 f"The record {record['id']} was created for {key}, but lacks its reference and differs from the row. "
-                "If it is the row's, call link() and repair(). If not, run outbox-mail events ids clear and requeue",
+                "If it is the row's, call link() and repair(). If not, clear its id with events ids clear --entity",
             )
         return changes
 
@@ -101,8 +101,8 @@ class RecordFinder:
             return None
         record = self.get_confirmed(key, state.record) or self._api.fetch(key.kind, state.record.id)
         found = None if record is None else self._recognize(key, state, record, now)
-        if (found is None or found.is_unconfirmed) and ownership.may_be_merged(key, state.record):
-            return self._find_by_reference(key, state, Origin.ADOPTED, now) or found
+        if found is None and ownership.may_be_merged(key, state.record):
+            return self._find_by_reference(key, state, Origin.ADOPTED, now)
         return found
 
     def get_confirmed(self, key: Key, known: RecordState) -> Record | None:

@@ -1,9 +1,7 @@
 """Tests a Sync against scripted responses or a fake API, without a worker or a network."""
 
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import Final
 from urllib.parse import urlsplit
 from uuid import UUID
 
@@ -28,9 +26,6 @@ from outbox_mail.testing.sync_queue import CHANNEL, SyncQueue
 from outbox_mail.text import format_quantity
 
 __all__ = ["RowResult", "SyncResult", "run_sync"]
-
-_MAX_REPEATS: Final = 25
-"""The number of times that a row may be sent in one run. Only a record that is never found needs more."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,7 +111,7 @@ def run_sync(
         credentials: The value of ``client.credentials``.
 
     Raises:
-        AssertionError: The number of responses is wrong, or the API never returns a record that it has created.
+        AssertionError: The number of responses is wrong.
         UsageError: The database is not PostgreSQL, or an argument is invalid.
     """
     if not isinstance(sync, Sync):
@@ -185,7 +180,6 @@ class _Run:
         self._rows: dict[Key, RowResult] = {}
         self._tried: set[UUID] = set()
         self._postponed: set[UUID] = set()
-        self._finished_counts: Counter[Key] = Counter()
 
     def deliver_all(self) -> list[RowResult]:
         while True:
@@ -214,9 +208,6 @@ class _Run:
         if row.outcome in {"sent", "failed"}:
             self._tried -= self._postponed
             self._postponed.clear()
-            self._finished_counts[key] += 1
-            if self._finished_counts[key] > _MAX_REPEATS:
-                raise AssertionError(f"{key} is synced again and again. Check that fetch() or search() returns it")
         else:
             self._tried.add(id_)
             if row.error and row.error.code == "event_postponed":

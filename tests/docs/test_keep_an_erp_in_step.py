@@ -404,6 +404,16 @@ def test_rejected_changes_hold_up_neither_a_new_order_nor_a_cancellation(shop: G
     assert [line["quantity"] for line in shop.erp.get("orders", 42)["lines"]] == [2]
 
 
+def test_cancelling_a_rejected_order_ends_its_dead_letter(shop: GuideShop) -> None:
+    shop.save("order", 43, customer_id=7, lines=[(1, 0)])
+    assert list_outcomes(shop.run()) == {"order 43": "failed"}
+
+    shop.save("order", 43, status="cancelled")
+
+    assert list_outcomes(shop.run()) == {"order 43": "sent"}
+    assert shop.erp.find("orders", 43) == []
+
+
 def test_nightly_run_sends_only_the_forgotten_change(shop: GuideShop, connection) -> None:
     shop.erp.get("orders", 42)["status"] = "shipped"
     connection.execute("UPDATE shop_customer SET name = 'Ada King'")

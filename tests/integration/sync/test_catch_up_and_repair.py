@@ -77,6 +77,12 @@ def test_restored_erp_gets_what_it_lost_although_it_reuses_ids(shop: LocalShop, 
 
     overwrite(shop, way)
 
+    assert "customer sync_record_unconfirmed" in shop.deliver()
+    assert shop.get_record("order", 42)["customer"] != clerks
+
+    shop.run("ids", "clear", "erp", "--entity", "customer:8", "--yes", "--reason", "restored")
+    shop.decide("requeue", "customer", 8)
+
     assert shop.deliver() == []
     assert shop.read_records() == shop.read_rows()
     assert shop.erp.tables["customers"][clerks]["name"] == "The clerk's"

@@ -29,13 +29,14 @@ def test_orders_stay_with_a_customer_whom_a_clerk_has_copied(shop: LocalShop) ->
     assert shop.erp.tables["customers"][copy]["name"] == "A copy"
 
 
-def test_only_exact_match_is_adopted_and_overwritten(shop: LocalShop) -> None:
+def test_repair_adopts_only_the_record_with_exactly_the_reference(shop: LocalShop) -> None:
     shop.deploy()
     shop.erp.matches_substrings = True
     shop.erp.add("customers", reference="71", name="Another", phone=None)
     id_ = shop.erp.add("customers", reference="7", name="Old", phone=None)
 
     shop.save("customer", 7, name="Ada")
+    shop.sync.repair()
 
     assert shop.deliver() == []
     assert [each["name"] for each in shop.erp.tables["customers"].values()] == ["Another", "Ada"]
@@ -90,16 +91,20 @@ def test_link_resolves_a_rejected_creation(shop: LocalShop) -> None:
     assert shop.get_record("order", 42)["customer"] == id_
 
 
-def test_missing_linked_record_is_created_at_high_priority(shop: LocalShop) -> None:
+def test_missing_linked_record_is_reported_at_high_priority(shop: LocalShop) -> None:
     shop.deploy_with_first_order()
     shop.remove_record("product", 1)
 
     shop.save("order", 42, lines=[(1, 3)])
 
-    assert shop.deliver() == []
-    assert shop.read_records() == shop.read_rows()
+    assert shop.deliver() == ["order event_postponed", "product sync_record_gone"]
     sql = "SELECT priority FROM outbox_events WHERE entity_type = 'product' ORDER BY seq"
     assert shop.connection.execute(sql).fetchall() == [(Priority.BULK,), (Priority.HIGH,)]
+
+    shop.sync.repair("product", [1])
+
+    assert shop.deliver() == []
+    assert shop.read_records() == shop.read_rows()
 
 
 def test_link_to_a_draft_is_a_dead_letter_until_the_draft_is_placed(shop: LocalShop) -> None:

@@ -68,6 +68,8 @@ def test_works_in_a_transaction_that_is_rolled_back(shop: GuideShop, connection,
         # The order's event is postponed until its product has been created again.
         shop.erp.tables["products"].clear()
         shop.save("order", 42, lines=[(1, 5)])
+        assert list_outcomes(shop.run()) == {"order 42": "wait", "product 1": "failed"}
+        shop.sync.repair("product", [1])
 
         assert list_outcomes(shop.run()) == {"order 42": "sent", "product 1": "sent"}
         assert shop.erp.get("orders", 42)["lines"] == [{"product": shop.erp.get("products", 1)["id"], "quantity": 5}]
@@ -128,6 +130,7 @@ def test_other_events_are_left_for_their_own_sync(shop: GuideShop, connection) -
     shop.save("customer", 7, name="Ada")
 
     assert list_outcomes(shop.run()) == {"customer 7": "sent"}
+    shop.erp.tables["customers"].clear()  # The mock now stands for the CRM.
     assert list_outcomes(shop.erp.run(crm)) == {"customer 7": "sent"}
     assert connection.execute("SELECT type FROM outbox_events WHERE routed_at IS NULL").fetchall() == [
         ("customer.greeted",)
@@ -172,8 +175,10 @@ def test_api_that_forgets_its_records_ends_the_run(shop: GuideShop) -> None:
 
     shop.place_first_order()
 
-    with pytest.raises(AssertionError, match="is synced again and again"):
-        shop.run(transport=forget)
+    result = shop.run(transport=forget)
+
+    assert result.get_row("customer", 7).error.code == "sync_record_gone"
+    assert result.get_row("order", 42).outcome == "wait"
 
 
 def test_row_without_an_event_has_no_result(shop: GuideShop) -> None:

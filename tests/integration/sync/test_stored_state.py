@@ -181,6 +181,9 @@ def test_erasing_entities_deletes_their_states(synced: Shop) -> None:
     assert synced.list_entries() == []
     synced.save("customer", "1", name="Anonymous")
     synced.deliver()
+    assert synced.get_status("customer", "1").error_code == "sync_record_not_ours"
+    synced.sync.repair("customer", ["1"])
+    synced.deliver()
     assert [record["name"] for record in synced.records.values()] == ["Anonymous"]
 
 
@@ -279,13 +282,16 @@ def test_id_that_an_operator_sets_receives_only_later_changes(synced: Shop) -> N
 
 
 @pytest.mark.parametrize("record_exists", [True, False])
-def test_catch_up_finds_or_creates_the_record_of_a_cleared_id(synced: Shop, record_exists: bool) -> None:
+def test_repair_finds_or_creates_the_record_of_a_cleared_id(synced: Shop, record_exists: bool) -> None:
     if not record_exists:
         synced.records.clear()
 
     synced.run("events", "ids", "clear", "erp", "--yes", *REASON)
 
     assert synced.sync.catch_up().emitted == 1
+    synced.deliver()
+    assert synced.get_status("customer", "1").state == ("failed" if record_exists else "sent")
+    synced.sync.repair("customer", ["1"])
     synced.deliver()
     assert [record["name"] for record in synced.records.values()] == ["Ada"]
     assert synced.get_status("customer", "1").remote_id == "R1"
