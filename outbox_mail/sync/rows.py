@@ -14,6 +14,8 @@ from outbox_mail.outbox.own_names import find_owner, to_stored_name, to_visible_
 from outbox_mail.sync.kinds import Kind, OnCreate, Ref
 
 _DIGEST_CHARS: Final = 16
+_DIGEST_ENCODER: Final = json.JSONEncoder(sort_keys=True, default=lambda link: {"$ref": [link.kind, link.id]})
+_JSON_SCALAR_TYPES: Final = frozenset({str, int, float, bool, type(None)})
 
 
 class Key(NamedTuple):
@@ -119,6 +121,9 @@ def build_failed_row(key: Key, error: Exception) -> Row:
 
 def _convert(value: Any, convert_link: Callable[[Ref], Any]) -> Any:
     """Return a copy of the value that JSON can hold, with each link converted."""
+    # Most values need no conversion. A subclass may be an Enum.
+    if type(value) in _JSON_SCALAR_TYPES:
+        return value
     if isinstance(value, Enum):
         value = value.value
     if isinstance(value, Ref):
@@ -152,5 +157,4 @@ def _normalize_link(link: Ref) -> Ref:
 
 
 def _compute_digest(value: Any) -> str:
-    text = json.dumps(value, sort_keys=True, default=lambda link: {"$ref": [link.kind, link.id]})
-    return hashlib.sha256(text.encode()).hexdigest()[:_DIGEST_CHARS]
+    return hashlib.sha256(_DIGEST_ENCODER.encode(value).encode()).hexdigest()[:_DIGEST_CHARS]

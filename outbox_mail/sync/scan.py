@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from outbox_mail.constants import Priority
-from outbox_mail.sync.emission import build_event, emit_separately, is_valid_entity
+from outbox_mail.sync.emission import build_event, emit_in_groups, is_valid_entity
 from outbox_mail.sync.noted_changes import is_behind, is_given_up
 from outbox_mail.sync.notes import Reason
 from outbox_mail.sync.rows import Row
@@ -73,7 +73,7 @@ class Scan:
                     selection = select(Store(handle, source.destination), rows)
                 # The digests tell a later change from the values that a matched record is to keep.
                 events = [build_event(source, row, reason, row.digests) for row in selection.rows]
-                emitted = emit_separately(source, events, priority)
+                emitted = emit_in_groups(source, events, priority)
                 counts = SyncCounts(
                     checked=counts.checked + len(rows),
                     emitted=counts.emitted + emitted,
