@@ -1,27 +1,34 @@
-"""Measure what a Sync costs the application: the nightly ``catch_up()``, and what ``watch()`` adds to a save.
+"""Measure what a Sync costs the application: the first load, the nightly ``catch_up()``, and a watched save.
 
-The rows are orders with three lines each, which are in step with their records. Saves with and without ``watch()``
-are interleaved, each in a transaction of its own. No worker runs.
+The rows are orders with three lines each. Except in the first load, they are in step with their records. Saves with and
+without ``watch()`` are interleaved, each in a transaction of its own. No worker runs.
 """
 
 import statistics
 import sys
 import time
 import tracemalloc
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, Final
 
 import psycopg
-from sqlalchemy import Column, ForeignKey, Integer, Numeric, Text, create_engine
+from sqlalchemy import Column, Engine, ForeignKey, Integer, Numeric, Text, create_engine
 from sqlalchemy.orm import declarative_base, relationship, sessionmaker
 
 from benchmarks.harness import AtMost, Target, build_parser, report
 from benchmarks.infrastructure import start_testbed
+from benchmarks.process_stats import cpu_seconds
 from outbox_mail.sync import Api, Kind, Sync
 
 ROWS: Final = 100_000
+FIRST_LOAD_ROWS: Final = 200_000
 SAVES: Final = 500
-TARGETS: Final[Mapping[str, Target]] = {"catch_up_seconds": AtMost(60), "memory_vs_a_tenth_of_the_rows": AtMost(1.2)}
+TARGETS: Final[Mapping[str, Target]] = {
+    "first_load_cpu_seconds": AtMost(112),
+    "catch_up_seconds": AtMost(60),
+    "memory_vs_a_tenth_of_the_rows": AtMost(1.2),
+}
 LIMITS: Final[Mapping[str, Target]] = {"catch_up_events": AtMost(0), "catch_up_api_calls": AtMost(0)}
 
 Base: Any = declarative_base()
@@ -66,20 +73,59 @@ def describe_order(order: Any) -> dict[str, Any]:
     return {"status": order.status, "note": order.note, "lines": lines}
 
 
-def add_orders(connection: Connection, sync: Sync, first: int, last: int) -> None:
-    """Insert orders that have a remote id. The first ``catch_up()`` stores that they are in step."""
+@contextmanager
+def start_shop() -> Iterator[tuple[Connection, Engine, int]]:
+    """Start a database with the shop's tables, and yield a connection, an engine and the server's process id."""
+    with start_testbed() as testbed, psycopg.connect(testbed.postgres.url, autocommit=True) as connection:
+        engine = create_engine(testbed.postgres.url.replace("postgresql:", "postgresql+psycopg:"))
+        Base.metadata.create_all(engine)
+        yield connection, engine, testbed.postgres.pid
+        engine.dispose()
+
+
+def build_sync(sessions: Any) -> Sync:
+    """Return the sync of the orders."""
+    return Sync("erp", CountingApi, [Kind("order", Order, describe_order, children=["lines"])], sessions=sessions)
+
+
+def insert_orders(connection: Connection, first: int, last: int) -> None:
+    """Insert orders that were never synced."""
     series = f"generate_series({first}, {last}) AS n"
     for sql in (
         f"INSERT INTO shop_order SELECT n, 'open', 'Leave it at door ' || n, 0 FROM {series}",
         f"""INSERT INTO shop_line (order_id, sku, price)
             SELECT n, 'SKU-' || line, 9.90 * line FROM {series}, generate_series(1, 3) AS line""",
-        f"""INSERT INTO outbox_event_remote_ids (entity_type, entity_id, destination, remote_id, seq)
-            SELECT 'order', n, 'erp', 'r' || n, 1 FROM {series}""",
-        "ANALYZE",
     ):
         connection.execute(sql.encode())
+
+
+def add_orders(connection: Connection, sync: Sync, first: int, last: int) -> None:
+    """Insert orders that have a remote id. The first ``catch_up()`` stores that they are in step."""
+    insert_orders(connection, first, last)
+    sql = f"""INSERT INTO outbox_event_remote_ids (entity_type, entity_id, destination, remote_id, seq)
+        SELECT 'order', n, 'erp', 'r' || n, 1 FROM generate_series({first}, {last}) AS n"""
+    connection.execute(sql.encode())
+    connection.execute("ANALYZE")
     sync.catch_up()
     connection.execute("VACUUM ANALYZE")
+
+
+def measure_first_load(rows: int) -> dict[str, float]:
+    """Return the CPU time that ``catch_up()`` takes to emit an event for each order, in a database of its own."""
+    with start_shop() as (connection, engine, postgres_pid):
+        insert_orders(connection, 1, rows)
+        connection.execute("ANALYZE")
+        sync = build_sync(sessionmaker(engine))
+        python_began, postgres_began = time.process_time(), cpu_seconds([postgres_pid])
+        counts = sync.catch_up()
+        python, postgres = time.process_time() - python_began, cpu_seconds([postgres_pid]) - postgres_began
+    if counts.emitted != rows:
+        raise RuntimeError(f"catch_up() emitted events for {counts.emitted} of {rows} rows")
+    return {
+        "first_load_cpu_seconds": python + postgres,
+        "first_load_python_cpu_seconds": python,
+        "first_load_postgres_cpu_seconds": postgres,
+    }
 
 
 def measure_peak_bytes(sync: Sync) -> int:
@@ -108,12 +154,12 @@ def main(arguments: list[str] | None = None) -> int:
     """Run the benchmark, and return its exit code."""
     options = build_parser("sync", "The time and memory of catch_up(), and what watch() adds to a save.")
     options.add_argument("--rows", type=int, default=ROWS, help="orders; goals need at least the default")
+    options.add_argument("--first-load-rows", type=int, default=FIRST_LOAD_ROWS, help="orders in the first load")
     args = options.parse_args(arguments)
-    with start_testbed() as testbed, psycopg.connect(testbed.postgres.url, autocommit=True) as connection:
-        engine = create_engine(testbed.postgres.url.replace("postgresql:", "postgresql+psycopg:"))
-        Base.metadata.create_all(engine)
+    figures = measure_first_load(args.first_load_rows)
+    with start_shop() as (connection, engine, _):
         plain, watched = sessionmaker(engine), sessionmaker(engine)
-        sync = Sync("erp", CountingApi, [Kind("order", Order, describe_order, children=["lines"])], sessions=watched)
+        sync = build_sync(watched)
         sync.watch()
 
         add_orders(connection, sync, 1, args.rows // 10)
@@ -126,7 +172,7 @@ def main(arguments: list[str] | None = None) -> int:
             raise RuntimeError(f"catch_up() checked {counts.checked} of {args.rows} rows")
         peak_bytes = measure_peak_bytes(sync)
         [(events,)] = connection.execute("SELECT count(*) FROM outbox_events")
-        figures = {
+        figures |= {
             "catch_up_seconds": seconds,
             "catch_up_events": events,
             "catch_up_api_calls": CountingApi.calls,
@@ -142,8 +188,8 @@ def main(arguments: list[str] | None = None) -> int:
                 f"{name}_save_added_ms": with_ms - without_ms,
                 f"{name}_save_vs_unwatched": with_ms / without_ms,
             }
-        engine.dispose()
-    return report("sync", figures, TARGETS, as_json=args.json, full_size=args.rows >= ROWS, limits=LIMITS)
+    full_size = args.rows >= ROWS and args.first_load_rows >= FIRST_LOAD_ROWS
+    return report("sync", figures, TARGETS, as_json=args.json, full_size=full_size, limits=LIMITS)
 
 
 if __name__ == "__main__":
