@@ -89,7 +89,7 @@ def test_restored_database_writes_no_older_value(shop, operator):
     assert shop.erp.back_up()[0] == expected
 
 
-@pytest.mark.parametrize("is_reused", [True, False])
+@pytest.mark.parametrize("is_reused", [True, pytest.param(False, marks=pytest.mark.release)])
 def test_restored_erp_is_repaired_without_overwriting_a_clerks_record(shop, operator, is_reused):
     shop.deploy()
     shop.erp.drops_references = not is_reused

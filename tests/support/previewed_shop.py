@@ -13,6 +13,9 @@ from tests.support.logins import build_role_url
 from tests.support.mock_apis.rest_erp import Record
 from tests.support.mock_apis.server import Request, Response
 
+_UNSENT_ROWS_SQL = """SELECT entity_type, CAST(entity_id AS int) FROM outbox_event_deliveries
+    WHERE status <> 'SENT' AND error_code IS DISTINCT FROM 'replaced'"""
+
 
 class PhoneErp(Erp):
     """Matches customers by their phone numbers."""
@@ -52,7 +55,8 @@ def summarize(changes: Any) -> dict[str, str]:
 
 def check_preview(shop: LocalShop, *arguments: Any, repair: bool = False) -> dict[str, str]:
     """Preview, let the workers act, and check that they have done exactly that. Return the preview's summary."""
-    expected, _ = shop.erp.back_up()
+    before, _ = shop.erp.back_up()
+    expected = deepcopy(before)
     changes: list[PlannedChange] = list(shop.sync.preview(*arguments, repair=repair))
     assert shop.erp.back_up()[0] == expected
 
@@ -76,13 +80,16 @@ def check_preview(shop: LocalShop, *arguments: Any, repair: bool = False) -> dic
             table[int(status.remote_id)] = deepcopy(actual[TABLES[change.kind]][int(status.remote_id)]) | written
         else:
             assert status.remote_id == change.remote_id
-            record = table[int(change.remote_id)]
+            record = before[TABLES[change.kind]][int(change.remote_id)]
             assert all(each.record == record[name] for name, each in change.fields.items() if name in record)
             assert all(each.row != each.record for each in change.fields.values())
-            record |= written
-    assert actual == expected
-    stopped = {(each.kind, str(each.id)) for each in changes if each.action == "stop"}
-    assert len(shop.list_unsent()) == len(stopped), shop.list_unsent()
+            table[int(change.remote_id)] |= written
+    assert actual == expected, (actual, expected, changes)
+    stops = [each for each in changes if each.action == "stop"]
+    for kind, id_ in shop.connection.execute(_UNSENT_ROWS_SQL).fetchall():
+        # A row that has no event of its own is named by the one that needs its record.
+        is_named = any((each.kind, each.id) == (kind, id_) or f"for {kind} {id_}:" in each.reason for each in stops)
+        assert is_named, (shop.get_status(kind, id_), changes)
     return summarize(changes)
 
 

@@ -185,7 +185,7 @@ class Planner:
         if is_in_doubt(entry.stored, self._client.find_url_hash(key.account)) and not candidate.is_replayed:
             raise build_doubt(other)
         found = lookup.finder.find_stored(other, state, entry.read_at)
-        if found and not (is_repair and found.is_unconfirmed and not candidate.has_event):
+        if found and not (is_repair and found.is_unconfirmed):
             return found.record["id"]
         if other == key:
             raise _build_link_error("The row links to itself, so its record cannot be created. Leave that link out")
@@ -193,7 +193,10 @@ class Planner:
             raise PostponeEvent(0, f"{key} and {other} wait for each other's records. Leave one of the links out")
         if not _may_follow(other, path):
             return Ref(other.kind, other.reference)
-        change = self._plan_row(other, path) or self._plan_requested_record(key, other, path)
+        change = self._plan_row(other, path)
+        # An unconfirmed record is confirmed by its row's own event, unless that stops.
+        if change is None and not (found and candidate.has_event):
+            change = self._plan_requested_record(key, other, path)
         self._check_not_stopped(other, change)
         if change is None or change.action == "create":
             return found.record["id"] if found else Ref(other.kind, other.reference)

@@ -70,6 +70,7 @@ def test_first_load(previewed, api, batch_size):
     assert {each.action for each in previewed.sync.preview()} == {"stop"}
 
 
+@pytest.mark.release
 def test_rows_that_match_one_record(previewed):
     previewed.erp.add("customers", name="Ada", phone="01")
     previewed.deploy(api=PhoneErp)
@@ -134,6 +135,7 @@ def test_repair(previewed):
     assert summarize(previewed.sync.preview(repair=True)) == {}
 
 
+@pytest.mark.release
 def test_repair_of_a_row_whose_link_has_lost_its_record(previewed):
     previewed.deploy_with_first_order()
     previewed.remove_record("customer", 7)
@@ -145,6 +147,22 @@ def test_repair_of_a_row_whose_link_has_lost_its_record(previewed):
     assert change.action == "stop"
     assert "customer 7" in change.reason
     assert previewed.get_status("order", 42).state != "sent"
+
+
+def test_repair_of_a_row_whose_link_is_unconfirmed(previewed):
+    previewed.erp.drops_references = True
+    previewed.deploy()
+    previewed.save("customer", 7)
+    previewed.save("customer", 8)
+    previewed.save("order", 42, customer_id=7)
+    previewed.save("order", 43, customer_id=8)
+    previewed.deliver()
+    previewed.erp.edit("customers", 901, name="Edited")
+
+    assert check_preview(previewed, repair=True) == {
+        "customer 7": "sync_record_unconfirmed",
+        "order 42": "event_postponed",
+    }
 
 
 def test_dead_letter_is_a_stop_until_its_row_changes_and_a_discarded_one_is_left_out(previewed):
@@ -179,6 +197,7 @@ def test_failed_mapping_and_links_that_cannot_be_created(previewed):
     }
 
 
+@pytest.mark.release
 def test_rows_that_link_to_each_other_are_not_promised(previewed):
     kind = replace(KINDS["customer"], fields=lambda row: {"name": "A", "partner": Ref("customer", 3 - row.id)})
     previewed.deploy(kind)
@@ -232,6 +251,7 @@ def test_rows_are_read_lazily_and_share_their_requests(previewed):
     assert [(each["checked"], each["create"]) for each in reports] == [(n, n) for n in range(100, 601, 100)]
 
 
+@pytest.mark.release
 def test_dead_letter_is_sent_again_after_the_row_that_it_links_to(previewed):
     previewed.deploy()
     previewed.save("customer", 7, name=INCOMPLETE_NAME)
@@ -242,6 +262,7 @@ def test_dead_letter_is_sent_again_after_the_row_that_it_links_to(previewed):
     assert check_preview(previewed) == {"customer 7": "update", "order 42": "create"}
 
 
+@pytest.mark.release
 def test_deletion_without_a_delete_method_is_a_stop(previewed):
     previewed.deploy_with_first_order(api=type("KeepingErp", (PhoneErp,), {"delete": Api.delete}))
     previewed.delete("order", 42)
@@ -249,6 +270,7 @@ def test_deletion_without_a_delete_method_is_a_stop(previewed):
     assert check_preview(previewed) == {"order 42": "event_refused"}
 
 
+@pytest.mark.release
 def test_long_chain_of_links_to_later_rows(previewed):
     previewed.connection.execute("INSERT INTO shop_customer (id, name) SELECT n, 'A' FROM generate_series(1, 250) n")
     kind = replace(KINDS["customer"], fields=lambda row: {"next": Ref("customer", (row.id + 1) % 251 or None)})
