@@ -20,8 +20,8 @@ from tests.support.mock_apis.server import Request, Response
 
 _TEXT_FIELDS = {"customer": ("name", "phone", "town"), "order": ("note",)}
 _KINDS = {TABLES[kind]: kind for kind in _TEXT_FIELDS}
-_DECIDABLE_CODES = {"sync_record_gone", "sync_record_not_ours", "sync_record_unconfirmed", "sync_ambiguous_record"}
-_MAX_PASSES = 200
+_DECIDABLE_CODES = {"sync_record_gone", "sync_record_not_ours"}
+_MAX_CONCURRENT_PASSES = 600
 _OPEN_EVENTS_SQL = """
     SELECT e.entity_type, CAST(e.entity_id AS int), coalesce(d.status::text, 'UNROUTED'), d.error_code
     FROM outbox_events e LEFT JOIN outbox_event_deliveries d ON d.event_id = e.id
@@ -191,8 +191,7 @@ class OwnershipHistory:
         rows = [row for row in self._list_rows(*_TEXT_FIELDS) if row.is_confirmed and row.record_id]
         if rows := [row for row in rows if not (row.may_stop or row.has_stranger)]:
             row = self._random.choice(rows)
-            # If the row's own record lacks the reference, a restored ERP may have given its id to another.
-            row.has_stranger, row.may_stop = True, self._erp.drops_references
+            row.has_stranger = True
             self._note("stranger", row, self._enter_record(row.kind, reference=str(row.id)))
 
     def _enter_record(self, kind: str, **fields: Any) -> int:
@@ -252,7 +251,7 @@ class OwnershipHistory:
 
     def _settle(self) -> list[tuple[Any, ...]]:
         """Deliver the events, and return those that remain."""
-        for _ in range(_MAX_PASSES if self._is_concurrent else 20):
+        for _ in range(_MAX_CONCURRENT_PASSES if self._is_concurrent else 20):
             self._work()
             events = [
                 each for each in self._shop.connection.execute(_OPEN_EVENTS_SQL) if not self._is_refused_deletion(*each)

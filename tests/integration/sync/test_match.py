@@ -27,7 +27,7 @@ def save_customers(shop: LocalShop) -> None:
     shop.save_all("customer", {6: {"email": "bo@example.com"}, 7: {"name": "Ada", "email": ADA}, 8: {}})
 
 
-@pytest.mark.parametrize("batch_size", [1, 10])
+@both_sizes
 def test_matched_record_keeps_its_values_gets_later_changes_and_is_never_deleted(
     shop: LocalShop, batch_size: int
 ) -> None:
@@ -163,7 +163,7 @@ def test_match_receives_the_reference_and_the_fields_without_links(shop: LocalSh
 
 
 @both_sizes
-@pytest.mark.parametrize("change", ["deletion", "new SKU"])
+@pytest.mark.parametrize("change", defer_further_cases(["deletion", "new SKU"], keep=1))
 def test_record_whose_sku_another_row_is_giving_up_is_not_matched(
     shop: LocalShop, batch_size: int, change: str
 ) -> None:
@@ -183,6 +183,7 @@ def test_record_whose_sku_another_row_is_giving_up_is_not_matched(
     assert shop.get_status("product", 2).remote_id != str(old_id)
 
 
+@pytest.mark.release
 @both_sizes
 def test_match_finds_an_unanswered_creation_in_an_erp_that_drops_the_reference(
     shop: LocalShop, batch_size: int

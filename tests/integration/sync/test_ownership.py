@@ -114,6 +114,7 @@ def test_order_that_a_clerk_has_deleted_is_created_again_only_by_a_repair(shop: 
     assert shop.deliver() == ["order sync_record_gone"]
 
 
+@pytest.mark.release
 @both_sizes
 def test_order_waits_for_a_customer_whose_record_is_gone_until_link_names_another(
     shop: LocalShop, batch_size: int
@@ -155,6 +156,7 @@ def test_record_that_a_duplicate_was_merged_into_gets_only_the_changes_and_is_ne
     assert copy_customers(shop) == {survivor: before | {"phone": "1", "town": "York"}}
 
 
+@pytest.mark.release
 @both_sizes
 def test_merge_that_an_order_notices_first_changes_nothing_in_the_survivor(shop: LocalShop, batch_size: int) -> None:
     ids = deploy_with_customers(shop, batch_size)
@@ -194,8 +196,9 @@ def test_two_rows_share_a_survivor_that_has_taken_the_duplicates_reference(
         assert copy_customers(shop) == expected
 
 
+@pytest.mark.release
 @both_sizes
-@pytest.mark.parametrize("deleted", defer_further_cases([8, 7], keep=1))
+@pytest.mark.parametrize("deleted", [8, 7])
 def test_two_rows_share_a_survivor_that_has_kept_its_reference_once_link_says_so(
     shop: LocalShop, batch_size: int, deleted: int
 ) -> None:
@@ -215,7 +218,8 @@ def test_two_rows_share_a_survivor_that_has_kept_its_reference_once_link_says_so
     assert copy_customers(shop) == before | {ids[8]: before[ids[8]] | {"phone": "1", "town": "York", "name": "Ada"}}
 
 
-@pytest.mark.parametrize("deleted", defer_further_cases([8, 7], keep=1))
+@pytest.mark.release
+@pytest.mark.parametrize("deleted", [8, 7])
 def test_deleting_either_row_leaves_a_survivor_whose_merge_nothing_has_noticed(shop: LocalShop, deleted: int) -> None:
     ids = deploy_with_customers(shop, 1)
     shop.erp.merge("customers", ids[7], ids[8], moves_reference=True)
@@ -226,6 +230,7 @@ def test_deleting_either_row_leaves_a_survivor_whose_merge_nothing_has_noticed(s
     assert shop.erp.list_writes() == []
 
 
+@pytest.mark.release
 def test_linked_record_is_not_deleted_even_if_it_has_the_reference(shop: LocalShop) -> None:
     deploy(shop, 1)
     save_customers(shop)
@@ -269,6 +274,7 @@ def test_deleting_a_row_that_was_never_synced_leaves_a_strangers_record(shop: Lo
     assert shop.erp.list_writes() == []
 
 
+@pytest.mark.release
 @both_sizes
 def test_record_that_is_not_ours_is_kept_by_link_and_overwritten_by_repair(shop: LocalShop, batch_size: int) -> None:
     deploy(shop, batch_size)
@@ -286,6 +292,7 @@ def test_record_that_is_not_ours_is_kept_by_link_and_overwritten_by_repair(shop:
     assert shop.erp.tables["customers"].keys() == {linked, repaired}
 
 
+@pytest.mark.release
 @both_sizes
 def test_record_of_an_unanswered_creation_is_ours(shop: LocalShop, batch_size: int) -> None:
     deploy(shop, batch_size)
@@ -303,6 +310,7 @@ def test_record_of_an_unanswered_creation_is_ours(shop: LocalShop, batch_size: i
     assert copy_customers(shop) == {}
 
 
+@pytest.mark.release
 @both_sizes
 def test_strangers_record_is_not_taken_for_a_merge_if_the_lost_record_lacked_the_reference(
     shop: LocalShop, batch_size: int
@@ -331,16 +339,14 @@ def test_stranger_with_the_reference_does_not_displace_a_created_record_that_lac
 
     save_customers(shop, phone="1")
     shop.save("order", 42, customer_id=7)
-    # A restored ERP that has given the id to a stranger looks the same, so the row may stop.
-    if shop.deliver():
-        shop.link("customer", 7, ids[7])
-        assert shop.deliver() == []
 
+    assert shop.deliver() == []
     assert shop.erp.tables["customers"][stranger] == before
     assert shop.erp.tables["customers"][ids[7]]["phone"] == "1"
     assert [each["customer"] for each in shop.erp.tables["orders"].values()] == [ids[7]]
 
 
+@pytest.mark.release
 @both_sizes
 def test_record_whose_reference_has_changed_is_no_longer_written_or_deleted(shop: LocalShop, batch_size: int) -> None:
     ids = deploy_with_customers(shop, batch_size)
@@ -358,7 +364,7 @@ def test_record_whose_reference_has_changed_is_no_longer_written_or_deleted(shop
 
 
 @both_sizes
-@pytest.mark.parametrize("drops_references", [False, True])
+@pytest.mark.parametrize("drops_references", defer_further_cases([True, False], keep=1))
 @pytest.mark.parametrize("was_read", defer_further_cases([False, True], keep=1))
 def test_id_that_a_restored_erp_has_given_to_another_row_is_noticed(
     shop: LocalShop, batch_size: int, drops_references: bool, was_read: bool

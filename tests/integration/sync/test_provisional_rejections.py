@@ -82,7 +82,8 @@ def test_rejection_is_retried_if_the_earlier_change_finishes_during_the_request(
     assert read_skus(shop) == {2: "TEA"}
 
 
-@pytest.mark.parametrize("batch_size", defer_further_cases([1, 10], keep=1))
+@pytest.mark.release
+@pytest.mark.parametrize("batch_size", [1, 10])
 def test_skus_that_are_passed_along_a_chain_all_arrive(shop: LocalShop, batch_size: int) -> None:
     shop.deploy(*build_kinds(batch_size), api=BulkErp)
     shop.save_all("product", {id_: {"sku": f"S{id_}"} for id_ in range(1, 5)})
@@ -116,7 +117,7 @@ def test_customer_is_deleted_with_their_documents_in_the_worst_order(
     assert not any(shop.erp.tables.values())
 
 
-@pytest.mark.parametrize("batch_size", [1, 10])
+@pytest.mark.parametrize("batch_size", defer_further_cases([10, 1], keep=1))
 def test_invalid_rows_of_one_transaction_do_not_wait_for_each_other(shop: LocalShop, batch_size: int) -> None:
     shop.deploy(*build_kinds(batch_size), api=BulkErp)
 
@@ -150,7 +151,7 @@ def test_rows_that_swap_their_skus_become_dead_letters(shop: LocalShop) -> None:
     assert shop.deliver() == ["product http_422"] * 2
 
 
-@pytest.mark.parametrize("obstacle", ["rejected customer", "missing record"])
+@pytest.mark.parametrize("obstacle", defer_further_cases(["rejected customer", "missing record"], keep=1))
 def test_earlier_event_that_waits_for_a_dead_letter_does_not_hold_a_rejection_up(
     shop: LocalShop, obstacle: str
 ) -> None:

@@ -86,7 +86,8 @@ def test_each_field_holds_the_value_of_whoever_changed_it_last(
     assert shop.deployment.query("SELECT action FROM outbox_journal WHERE done_by <> 'system'") == []
 
 
-@pytest.mark.parametrize("seed", defer_further_cases(range(8), keep=1))
+@pytest.mark.release
+@pytest.mark.parametrize("seed", range(8))
 def test_merges_deletions_and_strangers_never_cause_a_second_record_or_a_wrong_write(
     matching_shop: DeployedShop, seed: int
 ) -> None:
