@@ -63,7 +63,8 @@ class History:
             if self.random.random() < 0.4:
                 reference = records.pop(second)["reference"]
                 if self.random.random() < 0.5:
-                    self.erp.edit("customers", first, reference=reference)
+                    # The survivor is no other row's, because two rows that repair one record overwrite each other.
+                    self.erp.add("customers", name="The survivor", phone=None, reference=reference)
 
     def play(self):
         self.add_customer()
