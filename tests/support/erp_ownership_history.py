@@ -94,6 +94,7 @@ class OwnershipHistory:
         users = [self._add_customers, self._add_order, *[self._edit_rows] * 3, self._delete_row]
         if self._is_concurrent:
             actions = self._random.choices(clerks, k=steps // 2) + self._random.choices(users, k=steps)
+            actions += [self._work] * 3
         else:
             actions = self._random.choices([*clerks, *users, self._work, self._work], k=steps)
         self._loses_requests = True
