@@ -62,7 +62,7 @@ _SUPERSEDED_REASON: Final = "The row's remote id changed during the attempt"
 def deliver_event(source: Source, api_class: type[Api], event: ApiEvent, client: httpx2.Client) -> SyncOutcome:
     """Bring the record of the event's row in step, and return the outcome."""
     if event.delivery is None:
-        raise EventRefusedError("A Sync cannot be previewed, because it stores what it has written. Use run_sync()")
+        raise EventRefusedError("A Sync's event cannot be previewed by itself. Use Sync.preview() or run_sync()")
     if event.delivery.destination != source.destination:
         message = f"{event.delivery.destination}: call names the Sync of {source.destination}. Give both the same name"
         raise build_setup_error("sync_misconfigured", message)
@@ -217,6 +217,8 @@ class _Attempt:
         row, state, _ = snapshot
         if not row.exists or (found is None and not row.is_wanted):
             if found:
+                deleted_id = str(found.record["id"])
+                state = self._prepare_write(state, lambda _, each, _now: transitions.start_deletion(each, deleted_id))
                 self._api.delete(self._key.kind, found.record)
             self._finish(state, None, {})
             return None

@@ -129,6 +129,9 @@ class RecordFinder:
         key, state = snapshot.row.key, snapshot.state
         if state.record.origin is Origin.ADOPTED:
             return None
+        if state.record.id is None and state.record.deleted_id:
+            # Only its reference shows that a restored API has this record again, and has not reused its id.
+            state = replace(state, record=RecordState(id=state.record.deleted_id, reference=key.reference))
         found = self.find_stored(key, state, snapshot.entry.read_at) or self._find_own_creation(snapshot)
         if found is None:
             return None

@@ -96,25 +96,10 @@ class LinkResolver:
             self._postpone_for_open_events(statuses)
             rows = self._source.load_keys(handle, keys)
         for key, row in rows.items():
-            if obstacle := self._find_obstacle(key, row, _get_state(entries, key), statuses.get(key)):
-                self._reject(f"The row links to {key}, which {obstacle}")
+            check_link_target(self._key, key, row, _get_state(entries, key), statuses.get(key))
         events = [build_event(self._source, row, Reason.RECORD_MISSING) for row in rows.values()]
         emit_separately(self._source, events, Priority.HIGH)
         raise PostponeEvent(_WAIT_SECONDS, self._describe_wait(events[0].key, None))
-
-    def _find_obstacle(self, key: Key, row: Row, state: SyncState, status: EventStatus | None) -> str | None:
-        """Return the reason why an event for a linked row would not create its record."""
-        if not row.exists:
-            return "does not exist"
-        if row.key != key:
-            return "belongs to another account"
-        if not row.is_wanted:
-            return "has no record, and is left out by its kind's when function"
-        if is_dismissed(status) or row.fingerprint == state.attempt.fingerprint:
-            return "has no record, and was given up. Change or repair that row"
-        if key.account != self._key.account and not is_behind(state, row):
-            return "is shared, and has no record that this account can read"
-        return None
 
     def _postpone_for_open_events(self, statuses: Mapping[Key, EventStatus]) -> None:
         for key, status in statuses.items():
@@ -135,6 +120,23 @@ class LinkResolver:
 
     def _reject(self, message: str) -> NoReturn:
         raise build_rejection("sync_link_unavailable", message)
+
+
+def check_link_target(key: Key, other: Key, row: Row, state: SyncState, status: EventStatus | None) -> None:
+    """Reject the event of ``key`` if one for the linked row ``other`` would not give that row a record."""
+    if not row.exists:
+        obstacle = "does not exist"
+    elif row.key != other:
+        obstacle = "belongs to another account"
+    elif not row.is_wanted:
+        obstacle = "has no record, and is left out by its kind's when function"
+    elif is_dismissed(status) or row.fingerprint == state.attempt.fingerprint:
+        obstacle = "has no record, and was given up. Change or repair that row"
+    elif other.account != key.account and not is_behind(state, row):
+        obstacle = "is shared, and has no record that this account can read"
+    else:
+        return
+    raise build_rejection("sync_link_unavailable", f"The row links to {other}, which {obstacle}")
 
 
 def retry_linking_rows(source: Source, written: Collection[Key]) -> None:

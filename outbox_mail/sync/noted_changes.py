@@ -85,7 +85,8 @@ def is_behind(state: SyncState, row: Row) -> bool:
     """Return whether an event for the row has anything to write or to report."""
     may_have_record = bool(state.record.id or state.attempt.creation_ends_at)
     if not row.exists:
-        return not state.notes.is_deleted or may_have_record
+        may_be_restored = state.notes.request is Request.OVERWRITE and state.record.deleted_id is not None
+        return not state.notes.is_deleted or may_have_record or may_be_restored
     if row.error:
         return True
     if state.record.id is None:

@@ -48,6 +48,8 @@ class RecordState:
     """Whether ``digests`` is complete. If it is, a field that it lacks is new to the mapping."""
     first_digests: Mapping[str, str | None] = field(default_factory=dict)
     """Until there is a record, the digests in the row's first note, with None for each field that has changed since."""
+    deleted_id: str | None = None
+    """The id of the record that the sync has deleted, which a restored API may have again."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -138,6 +140,7 @@ class SyncState:
             "digests": record.digests,
             "has_baseline": record.has_baseline,
             "first_digests": record.first_digests,
+            "deleted_id": record.deleted_id,
             "sequence": notes.sequence,
             "noted_fingerprint": notes.fingerprint,
             "must_find_record": notes.request >= Request.FIND,
@@ -190,6 +193,7 @@ def _read_record(values: Mapping[str, Any]) -> RecordState:
         digests=values.get("digests", {}),
         has_baseline=values.get("has_baseline", False),
         first_digests=values.get("first_digests", {}),
+        deleted_id=values.get("deleted_id"),
     )
 
 

@@ -49,13 +49,18 @@ def end_creation(state: SyncState, ends_at: float | None) -> SyncState:
     return replace(state, attempt=replace(state.attempt, creation_ends_at=ends_at))
 
 
+def start_deletion(state: SyncState, record_id: str) -> SyncState:
+    """Return the state in which a deletion is sent."""
+    return replace(state, record=replace(state.record, deleted_id=record_id))
+
+
 def finish_attempt(
     state: SyncState, record_id: str | None, written: Mapping[str, str], later: Sequence[EmittedNote], now: float
 ) -> SyncState:
     """Return the state after a successful attempt. ``later`` has the notes that were committed during it."""
     record = state.record
     if record_id is None:
-        record = RecordState()
+        record = RecordState(deleted_id=record.deleted_id)
     elif record.id is None:
         record = replace(point_to(record, record_id, Origin.CREATED, now), has_baseline=True)
     if state.batch.lease_ends_at:

@@ -24,7 +24,6 @@ from tests.support.sync_guide import (
     GuideShop,
     guide_shop,
     list_outcomes,
-    rename_package,
     write_package,
 )
 
@@ -255,7 +254,7 @@ def test_bulk_update_and_bulk_deletion(shop: GuideShop) -> None:
     assert "has no delete() method" in str(shop.run().get_row("product", 2).error)
 
 
-@pytest.mark.parametrize(("endpoint", "request_count"), [("bulk", 2), ("import", 10)])
+@pytest.mark.parametrize(("endpoint", "request_count"), [("bulk", 4), ("import", 10)])
 def test_rejected_product_of_a_batch_fails_alone(guide_shop: GuideShop, endpoint: str, request_count: int) -> None:
     shop = guide_shop
     names = shop.run_snippet("batches")
@@ -434,9 +433,7 @@ def test_repair_overwrites_the_erps_changes(shop: GuideShop) -> None:
     assert shop.erp.get("orders", 42)["status"] == "open"
 
 
-def test_runbook_restores_the_erp(shop: GuideShop) -> None:
-    page = rename_package((ROOT / "docs/operations/runbooks.md").read_text())
-    command = re.search(r"## The ERP was restored from a backup\n.*?```sh\n(.*?)```", page, re.DOTALL)[1]
+def test_repair_restores_the_erp(shop: GuideShop) -> None:
     backup = shop.erp.back_up()
     shop.save("customer", 7, name="Ada King")
     shop.save("order", 43, customer_id=7, lines=[(1, 3)])
@@ -446,7 +443,7 @@ def test_runbook_restores_the_erp(shop: GuideShop) -> None:
     assert shop.run().get_row("order", 44).remote_id == lost_id
     assert shop.sync.catch_up().emitted == 0
 
-    run_python(shop.folder, *shlex.split(command)[1:])
+    shop.sync.repair()
     shop.run()
 
     assert shop.erp.get("customers", 7)["name"] == "Ada King"

@@ -26,7 +26,7 @@ from outbox_mail.cli.output import (
 from outbox_mail.cli.parsing import parse_time
 from outbox_mail.errors import NotFoundError
 from outbox_mail.operations.formatting import format_audit_target, format_iso_utc
-from outbox_mail.operations.spreadsheets import BYTE_ORDER_MARK, escape_spreadsheet_formula
+from outbox_mail.outbox.spreadsheets import BYTE_ORDER_MARK, escape_spreadsheet_formula
 from outbox_mail.text import format_quantity
 lazy from outbox_mail.cli.tables import ResponsiveTable
 lazy from outbox_mail.operations import audit_log

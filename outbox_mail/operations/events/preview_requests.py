@@ -125,7 +125,7 @@ def preview_requests(
         raise UsageError(
             "destination",
             f"{event.destination} cannot be previewed, because its Sync stores what it has written",
-            "Test it with run_sync() from outbox_mail.testing.syncs",
+            "Call its preview() method, or test it with run_sync() from outbox_mail.testing.syncs",
         )
     scripted = list(responses) + [httpx2.Response(200, json={})] * MAX_DEFAULT_RESPONSES
     script = ResponseScript(scripted)

@@ -13,8 +13,8 @@ from outbox_mail.errors import RefusedError
 from outbox_mail.operations.filters import MessageFilter
 from outbox_mail.operations.formatting import format_iso_utc
 from outbox_mail.operations.messages.queries import MAX_PAGE_SIZE, list_messages
-from outbox_mail.operations.spreadsheets import BYTE_ORDER_MARK, escape_spreadsheet_formula
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.outbox.spreadsheets import BYTE_ORDER_MARK, escape_spreadsheet_formula
 from outbox_mail.text import escape_control_characters
 
 _PAGE_SIZE: Final = MAX_PAGE_SIZE

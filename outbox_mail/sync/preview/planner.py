@@ -17,7 +17,7 @@ from outbox_mail.sync.api import Api, Record, defines_method
 from outbox_mail.sync.emission import is_valid_entity
 from outbox_mail.sync.finder import Found, RecordFinder
 from outbox_mail.sync.kinds import Ref
-from outbox_mail.sync.links import LinkResolver
+from outbox_mail.sync.links import check_link_target
 from outbox_mail.sync.noted_changes import choose_names, is_behind
 from outbox_mail.sync.notes import Reason
 from outbox_mail.sync.preview.api import ReadingApi, open_reading_api
@@ -208,9 +208,7 @@ class Planner:
         """Return the outcome of the event that a worker emits for a linked row whose record is missing."""
         candidate = self._candidates[other]
         row, state, _ = candidate.snapshot
-        resolver = LinkResolver(self._source, self._open_lookup(key).api, key, None)
-        if obstacle := resolver._find_obstacle(other, row, state, candidate.status):  # noqa: SLF001 - the workers' rule
-            raise _build_link_error(f"The row links to {other}, which {obstacle}")
+        check_link_target(key, other, row, state, candidate.status)
         self._candidates[other] = candidate.add_event(Reason.RECORD_MISSING)
         del self._changes[other]
         return self._plan_row(other, path)

@@ -7,8 +7,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import get_args
 
+from outbox_mail.outbox.spreadsheets import BYTE_ORDER_MARK, escape_spreadsheet_formula
 from outbox_mail.sync.preview.changes import CSV_COLUMNS, Action, PlannedChange, format_csv_lines
-lazy from outbox_mail.operations.spreadsheets import BYTE_ORDER_MARK, escape_spreadsheet_formula
 
 PageReader = Callable[[], Generator[tuple[int, Iterable[PlannedChange]]]]
 """Starts a run, which yields the number of rows in each page and their changes."""
