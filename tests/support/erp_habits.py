@@ -47,6 +47,8 @@ def order_lost_product(shop: DeployedShop) -> None:
     shop.save("product", 31, name="Takes the lost product's id")
     shop.wait_for()
     shop.save("order", 102, customer_id=7, lines=[(30, 1)])
+    shop.wait_for("order event_postponed", "product sync_record_gone")
+    shop.sync.repair("product", [30])
 
 
 class Habit(NamedTuple):
