@@ -49,6 +49,8 @@ def order_lost_product(shop: DeployedShop) -> None:
     shop.save("order", 102, customer_id=7, lines=[(30, 1)])
     shop.wait_for("order event_postponed", "product sync_record_gone")
     shop.sync.repair("product", [30])
+    # An order that waits for a dead letter looks again only every 30 seconds.
+    shop.connection.execute("UPDATE outbox_event_deliveries SET due_at = now() WHERE status = 'PENDING'")
 
 
 class Habit(NamedTuple):
