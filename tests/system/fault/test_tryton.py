@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from sqlalchemy import insert, text
 
 from examples.api_destinations.models import Base, Customer, Order, Payment, Product, Session, StockLevel, engine
 from examples.api_destinations.tryton import tryton as tryton_sync
@@ -109,12 +110,28 @@ def shop(deployment: Deployment, tryton: Tryton, proxy: LossyProxy, monkeypatch:
         tryton.query(f"DELETE FROM {table}")
     monkeypatch.setenv("SHOP_DATABASE_URL", deployment.database_url)
     Base.metadata.create_all(engine)
+    share_master_data(tryton)
     configure_example(deployment, "tryton", proxy)
     deployment.environment |= {"TRYTON_USER": USER, "TRYTON_PASSWORD": PASSWORD}
     deployment.environment["SHOP_DATABASE_URL"] = deployment.database_url
     deployment.start_relay()
     yield Shop()
     engine.dispose()
+
+
+def share_master_data(tryton: Tryton) -> None:
+    """Give the shop the rows and remote ids of Tryton's customer and products, without events."""
+    store_id = text(
+        "INSERT INTO outbox_event_remote_ids (entity_type, entity_id, destination, remote_id, seq)"
+        " VALUES (:kind, :code, 'tryton', :id, 0)"
+    )
+    tables = [("customer", Customer, "party_party"), ("product", Product, "product_product")]
+    with Session.begin() as session:
+        for kind, model, table in tables:
+            for id_, code in tryton.query(f"SELECT id, code FROM {table}"):
+                if code in {CUSTOMER, UNSALABLE_SKU, *SKUS}:
+                    session.execute(insert(model.__table__).values(code=code, name=code, is_archived=False))
+                    session.execute(store_id, {"kind": kind, "code": code, "id": str(id_)})
 
 
 def place_first_order(customer: str, reference: str) -> None:
@@ -405,13 +422,21 @@ def test_cancellation_passes_a_rejected_line_and_a_guests_order_arrives(
     assert tryton.read_sales() == [("A", "cancelled", accepted_lines)]
 
 
-def test_sale_that_a_clerk_deleted_is_created_again(deployment: Deployment, tryton: Tryton, shop: Shop) -> None:
+def test_sale_that_a_clerk_deleted_is_created_again_only_by_a_repair(
+    deployment: Deployment, tryton: Tryton, shop: Shop
+) -> None:
     deployment.start_worker()
     shop.place("A")
     assert_tryton_matches_shop(deployment, tryton, shop)
     tryton.call("sale.sale.delete", [tryton.find_sale_id("A")])
 
     shop.pay("A")
+    deployment.wait_until(lambda: list_errors(deployment))
+    [error] = list_errors(deployment)
+    assert "was deleted or merged" in error
+    assert tryton.read_sales() == []
+
+    tryton_sync.repair("order", ["A"])
 
     assert_tryton_matches_shop(deployment, tryton, shop)
 
@@ -440,7 +465,8 @@ def test_repair_recovers_from_a_restore_that_reuses_ids(
     # Nothing reveals the restore, but this must not reach the sale that now has A's id.
     shop.cancel("A")
     wait_for_deliveries(deployment)
-    assert tryton.query("SELECT reference FROM sale_sale WHERE state = 'cancelled'") == [("A",)]
+    assert tryton.query("SELECT reference FROM sale_sale WHERE state = 'cancelled'") == []
+    assert len(list_errors(deployment)) == 1
 
     tryton_sync.repair()
     assert_tryton_matches_shop(deployment, tryton, shop)
