@@ -7,6 +7,7 @@ point is repeated safely. No database connection is held during a request.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from http import HTTPStatus
 from typing import Final
 from uuid import NAMESPACE_OID, uuid4, uuid5
 
@@ -30,6 +31,7 @@ from outbox_mail.sync.batch import Batch
 from outbox_mail.sync.earlier_changes import Judgement, Verdict, judge_rejection
 from outbox_mail.sync.finder import Found, RecordFinder
 from outbox_mail.sync.links import LinkResolver, retry_linking_rows
+from outbox_mail.sync.matches import RecordTakenError, adopt_matches
 from outbox_mail.sync.noted_changes import apply_note, choose_names, is_behind
 from outbox_mail.sync.notes import Note, Reason
 from outbox_mail.sync.progress import (
@@ -55,7 +57,9 @@ _LEASE_CHECK_SECONDS: Final = 3
 _MIN_CHECK_SECONDS: Final = 2
 _MAX_CHECK_SECONDS: Final = 15
 """The limits of the interval at which a provisionally rejected row looks at the earlier changes."""
-_PROVISIONAL_REASON: Final = "The row may conflict with an earlier change, and is tried again when that has arrived"
+_PROVISIONAL_REASON: Final = (
+    "The row was rejected while earlier changes were on their way, and is sent again after them"
+)
 _SUPERSEDED_REASON: Final = "The row's remote id changed during the attempt"
 
 
@@ -201,15 +205,12 @@ class _Attempt:
             name = f"{self._api.event.idempotency_key} {state.attempt.rejected_at}"
             self._api.event = replace(self._api.event, idempotency_key=str(uuid5(NAMESPACE_OID, name)))
         self._links.wait_for(row.list_links(choose_names(state, row)))
-        finder = RecordFinder(self._source, self._api)
-        found = finder.find(snapshot)
-        # The other row may be about to give up the value that has matched.
-        if found and found.is_matched and finder.is_shared(self._key, found.state.record):
-            self._wait_for_earlier_changes(snapshot)
         try:
-            return self._send(snapshot, found)
-        except (EventRefusedError, httpx2.HTTPStatusError) as error:
-            if is_rejection(error):
+            return self._send(snapshot, RecordFinder(self._source, self._api).find(snapshot))
+        except (EventRefusedError, RecordTakenError, httpx2.HTTPStatusError) as error:
+            # The core retries a locked record by itself. A taken one's row may be giving up the value that has matched.
+            is_locked = isinstance(error, httpx2.HTTPStatusError) and error.response.status_code == HTTPStatus.LOCKED
+            if isinstance(error, RecordTakenError) or (is_rejection(error) and not is_locked):
                 self._wait_for_earlier_changes(snapshot)
             raise
 
@@ -238,13 +239,19 @@ class _Attempt:
         state = self._prepare_write(
             state, lambda _, each, now: transitions.start_creation(each, fields, now + longest_seconds)
         )
+        requests: list[httpx2.Request] = []
+        if self._api.client is not None:  # A destination without a URL has none.
+            self._api.client.event_hooks["request"].append(requests.append)
         try:
             record_id = self._api.create(self._key.kind, {"reference": self._key.reference, **fields})
         except Exception as error:
-            # Even a rejected creation may have left a record, if it takes several requests.
+            # Even a rejected creation may have left a record, unless the rejected request was its only one.
+            is_refused = isinstance(error, httpx2.HTTPStatusError) and is_rejection(error) and len(requests) == 1
             seconds = self._deadline_seconds if may_still_be_running(error) else 0
             change_states(
-                self._source, {self._key: state}, lambda _, each, now: transitions.end_creation(each, now + seconds)
+                self._source,
+                {self._key: state},
+                lambda _, each, now: transitions.end_creation(each, None if is_refused else now + seconds),
             )
             raise
         if not is_valid_id(record_id):
@@ -255,9 +262,8 @@ class _Attempt:
         self, state: SyncState, found: Found, fields: Record, digests: Mapping[str, str]
     ) -> tuple[SyncState, str]:
         record_id = str(found.record["id"])
-        if fields and found.is_matched:
-            # Like a search, match() may return outdated fields, or only some.
-            found = found._replace(record=self._api.fetch(self._key.kind, record_id) or found.record)
+        if found.is_matched:
+            state, found = self._adopt(state, found, has_changes=bool(fields))
         changes = found.list_changes(self._key, fields)
         state = self._prepare_write(
             state, lambda _, each, _now: transitions.start_update(each, found.state.record, digests)
@@ -269,6 +275,16 @@ class _Attempt:
                 correct_late_writes(self._source, {self._key: Write(state, record_id, digests)})
                 raise
         return state, record_id
+
+    def _adopt(self, state: SyncState, found: Found, *, has_changes: bool) -> tuple[SyncState, Found]:
+        # Like a search, match() may return outdated fields, or only some.
+        record = self._api.fetch(self._key.kind, str(found.record["id"])) if has_changes else found.record
+        if record is None:
+            raise PostponeEvent(_MAX_CHECK_SECONDS, "match() has returned a record that fetch() does not find")
+        adopted = adopt_matches(self._source, {self._key: state}, {self._key: found.state.record}).get(self._key)
+        if adopted is None:
+            raise PostponeEvent(_REREAD_SECONDS, _SUPERSEDED_REASON)
+        return adopted, found._replace(record=record)
 
     def _may_release_others(self, names: Sequence[str]) -> bool:
         volatile = self._source.kinds[self._key.kind].volatile

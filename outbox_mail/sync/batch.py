@@ -17,6 +17,7 @@ from outbox_mail.sync import transitions
 from outbox_mail.sync.api import Api, Record, defines_method
 from outbox_mail.sync.finder import RecordFinder
 from outbox_mail.sync.links import LinkResolver, retry_linking_rows
+from outbox_mail.sync.matches import adopt_matches
 from outbox_mail.sync.noted_changes import choose_names
 from outbox_mail.sync.ownership import match_record
 from outbox_mail.sync.progress import (
@@ -163,25 +164,14 @@ class Batch:
 
     def _adopt(self, matches: Mapping[Key, Record]) -> None:
         """Finish the matched rows that have nothing to write, unless another row has their record."""
-        if not matches:
-            return
-        with self._source.orm.begin() as handle:
-            record_ids = {str(record["id"]) for record in matches.values()}
-            holders = Store(handle, self._source.destination).read_holders(
-                self._key.kind, self._key.account, record_ids
-            )
-        held_ids, matched = {entry.state.record.id for entry in holders.values()}, {}
+        matched = {}
         for member in self._drop_cancelled([self._members[key] for key in matches]):
             row, record = member.row, matches[member.row.key]
             reference = get_reference(record, "match")
             known = match_record(member.state.record, row, str(record["id"]), reference, member.taken_at)
-            if known.id not in held_ids and not row.list_changed_names(known.digests):
+            if not row.list_changed_names(known.digests):
                 matched[row.key] = known
-        states = change_states(
-            self._source,
-            {key: self._members[key].state for key in matched},
-            lambda key, state, _now: transitions.start_update(state, matched[key], {}),
-        )
+        states = adopt_matches(self._source, {key: self._members[key].state for key in matched}, matched)
         retry_linking_rows(self._source, states)
         finish_writes(self._source, {key: Write(state, state.record.id, {}) for key, state in states.items()})
         for key in states:

@@ -45,6 +45,9 @@ HAS_UNFINISHED_SQL: Final = f"""
             m.status, m.hold_id, m.due_at, m.attempt_count, m.error_code, m.priority, (
                 SELECT CAST(r.sync_state ->> 'rejected_at' AS float8) FROM outbox_event_remote_ids r
                 WHERE r.entity_type = m.entity_type AND r.entity_id = m.entity_id AND r.destination = m.destination
+                    AND (m.status = 'SENDING' OR r.sync_state -> 'rejected_sequence' IS NOT NULL)
+                    AND CAST(r.sync_state ->> 'sequence' AS bigint)
+                        >= (SELECT e.seq FROM outbox_events e WHERE e.id = m.event_id)
             ) AS rejected_at
         FROM outbox_event_deliveries m
         WHERE {_IS_EARLIER} AND m.sent_at IS NULL AND m.hold_id IS DISTINCT FROM 0

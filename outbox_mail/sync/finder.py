@@ -8,6 +8,7 @@ from typing import NamedTuple
 from outbox_mail.errors import PostponeEvent, ProviderError
 from outbox_mail.sync import ownership
 from outbox_mail.sync.api import Api, Record, defines_method
+from outbox_mail.sync.matches import RecordTakenError, find_owners
 from outbox_mail.sync.records import (
     build_doubt,
     build_rejection,
@@ -90,7 +91,7 @@ class RecordFinder:
         if state.record.id is None:
             return self._find_own_creation(snapshot) or self._find_existing(snapshot)
         if found := self.find_stored(row.key, state, entry.read_at):
-            return found
+            return self._limit_repair(row.key, found)
         if state.notes.request is not Request.OVERWRITE:
             raise _build_gone_error(row.key, state.record.id)
         return self._find_existing(snapshot)
@@ -109,9 +110,14 @@ class RecordFinder:
         """Return the record that has the stored id, if an earlier search has found it with the row's reference."""
         return next((each for each in self._searched.get(key, ()) if str(each["id"]) == known.id), None)
 
-    def is_shared(self, key: Key, known: RecordState) -> bool:
-        """Return whether another row has the record too."""
-        return any(each.id == known.id for each in self._read_others(key, known, "").values())
+    def _limit_repair(self, key: Key, found: Found) -> Found:
+        """Leave the repair of a shared record to its first row, or the rows would overwrite each other."""
+        state = found.state
+        if state.notes.request is not Request.OVERWRITE or state.record.origin is Origin.CREATED:
+            return found
+        if ownership.choose_first_holder({key: state.record, **self._read_others(key, state.record, "")}) == key:
+            return found
+        return found._replace(state=replace(state, notes=replace(state.notes, request=Request.FIND)))
 
     def _recognize(self, key: Key, state: SyncState, record: Record, now: float) -> Found | None:
         known, reference = state.record, get_reference(record, "fetch")
@@ -137,7 +143,7 @@ class RecordFinder:
             return None
         known = found.state.record
         is_only_ours = known.origin is Origin.CREATED and known.reference in {key.reference, ""}
-        return found if is_only_ours and not self.is_shared(key, known) else None
+        return found if is_only_ours and not self._read_others(key, known, "") else None
 
     def _find_own_creation(self, snapshot: Snapshot) -> Found | None:
         """Return the record of a creation that had no result. Postpone the event until a search would show it."""
@@ -158,6 +164,10 @@ class RecordFinder:
         if row.is_wanted and (record := get_only_record(key, self.match([row])[key], "match")):
             reference = get_reference(record, "match")
             matched = ownership.match_record(state.record, row, str(record["id"]), reference, entry.read_at)
+            with self._source.orm.begin() as handle:
+                owner = find_owners(Store(handle, self._source.destination), {key: matched}).get(key)
+            if owner:
+                raise RecordTakenError(key, matched.id, owner)
             return Found(record, replace(state, record=matched), is_matched=True)
         found = self._find_by_reference(key, state, Origin.ADOPTED, entry.read_at)
         if state.notes.request is Request.OVERWRITE:

@@ -23,7 +23,7 @@ def apply_notes(state: SyncState, emitted: Sequence[EmittedNote]) -> SyncState:
     for (_, reason), group in groupby(new, key=lambda each: (each.transaction, each.note.reason)):
         events = list(group)
         digests = {name: digest for each in events for name, digest in each.note.digests.items()}
-        state, last = apply_note(state, Note(reason, digests=digests)), events[-1]
+        state, last = apply_note(state, Note(reason, digests=digests, is_update=events[0].note.is_update)), events[-1]
         fingerprint = last.note.fingerprint or state.notes.fingerprint
         state = replace(state, notes=replace(state.notes, sequence=last.sequence, fingerprint=fingerprint))
         if last.is_dismissed:
@@ -111,10 +111,10 @@ def _follow_first_digests(record: RecordState, note: Note) -> RecordState:
     if record.id or not note.digests:
         return record
     first = record.first_digests
-    if not first or note.reason is Reason.RECEIVED:
+    if note.reason is Reason.RECEIVED:
         return replace(record, first_digests={**first, **note.digests})
-    changed = [name for name, digest in note.digests.items() if first.get(name) != digest]
-    return replace(record, first_digests={**first, **dict.fromkeys(changed)})
+    changed = [name for name, digest in note.digests.items() if note.is_update or first.get(name, digest) != digest]
+    return replace(record, first_digests={**first, **note.digests, **dict.fromkeys(changed)})
 
 
 def _give_up_repair(state: SyncState) -> SyncState:

@@ -71,6 +71,16 @@ def is_same_record(key: Key, known: RecordState, reference: str, others: Mapping
     return known.reference is None
 
 
+def choose_first_holder(holders: Mapping[Key, RecordState]) -> Key:
+    """Return the row for which a shared record was last created, or else the one that has had it longest."""
+
+    def rank(key: Key) -> tuple[int, float, Key]:
+        record = holders[key]
+        return (0, -record.assigned_at, key) if record.origin is Origin.CREATED else (1, record.assigned_at, key)
+
+    return min(holders, key=rank)
+
+
 def may_be_merged(key: Key, known: RecordState) -> bool:
     """Return whether the record had the row's reference. Otherwise one that has it now is a stranger's."""
     return known.reference == key.reference or is_unread_creation(known)

@@ -1,6 +1,7 @@
 """Turns the application's writes into events, in the application's own transaction."""
 
 from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
 from typing import Any
 from uuid import UUID
 
@@ -13,10 +14,10 @@ from outbox_mail.sync.kinds import Kind
 from outbox_mail.sync.noted_changes import apply_notes, assume_baseline
 from outbox_mail.sync.notes import Note, Reason
 from outbox_mail.sync.orm import Save
-from outbox_mail.sync.ownership import link_record
+from outbox_mail.sync.ownership import choose_first_holder, link_record
 from outbox_mail.sync.rows import Key, Row
 from outbox_mail.sync.source import Source, find_key
-from outbox_mail.sync.state import Origin, SyncState
+from outbox_mail.sync.state import SyncState
 from outbox_mail.sync.store import Store
 
 
@@ -100,7 +101,7 @@ class SaveReporter:
         holders = store.read_holders(kind.name, self._choose_account(kind, account), [record_id])
         if not holders:
             return None
-        key = min(holders, key=lambda each: _rank_holder(holders[each].state))
+        key = choose_first_holder({key: entry.state.record for key, entry in holders.items()})
         return self._orm.parse_id(kind, key.reference)
 
     def find_unsent_fields(self, handle: Any, kind: Kind, row_id: Any) -> set[str]:
@@ -127,7 +128,8 @@ class SaveReporter:
             return build_event(self._source, after, Reason.BEHIND)
         earlier = before.digests if before else {}
         names = [name for name, digest in after.digests.items() if earlier.get(name) != digest]
-        return build_event(self._source, after, Reason.RECEIVED if is_received else Reason.SAVED, names)
+        event = build_event(self._source, after, Reason.RECEIVED if is_received else Reason.SAVED, names)
+        return event._replace(note=replace(event.note, is_update=bool(earlier)))
 
     def _choose_account(self, kind: Kind, account: Any) -> str | None:
         """Return the account of a row that cannot be read."""
@@ -143,12 +145,6 @@ class SaveReporter:
 
 def _apply_new_notes(store: Store, row: Row, state: SyncState) -> SyncState:
     return assume_baseline(apply_notes(state, store.read_notes({row.key: state.notes.sequence})[row.key]), row)
-
-
-def _rank_holder(state: SyncState) -> tuple[int, float]:
-    """Put first the row for which the id was last created, and then the one that has had the record longest."""
-    record = state.record
-    return (0, -record.assigned_at) if record.origin is Origin.CREATED else (1, record.assigned_at)
 
 
 def _has_changed(save: Save) -> bool:

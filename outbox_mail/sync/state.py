@@ -47,7 +47,7 @@ class RecordState:
     has_baseline: bool = False
     """Whether ``digests`` is complete. If it is, a field that it lacks is new to the mapping."""
     first_digests: Mapping[str, str | None] = field(default_factory=dict)
-    """Until there is a record, the digests in the row's first note, with None for each field that has changed since."""
+    """Until there is a record, each field's first noted digest, or None if the application has changed the field."""
     deleted_id: str | None = None
     """The id of the record that the sync has deleted, which a restored API may have again."""
 

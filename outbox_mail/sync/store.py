@@ -193,14 +193,17 @@ class Store:
         links = encode_array([key.entity for key in keys])
         return [Key.from_entity(*each) for each in self.query(_LIST_LINKING_SQL, links=links)]
 
+    def lock_kind(self, key: Key) -> None:
+        """Make the batches and matches of the row's kind and account wait until the transaction ends."""
+        self.query(LOCK_BATCHES_SQL, **self._describe_lane(key))
+
     def list_waiting(self, key: Key, event_id: str, limit: int, rejected_before: float = 0) -> list[Key]:
         """Return the rows of the same kind and account whose events wait behind this one, and could be sent now.
 
-        They include the rows whose provisional rejection is older than ``rejected_before``. Other batches of that kind
-        and account wait here until the transaction ends.
+        They include the rows whose provisional rejection is older than ``rejected_before``.
         """
-        lane = {"type": f"sync.{self.destination}.{key.kind}", "account": key.account or ""}
-        self.query(LOCK_BATCHES_SQL, **lane)
+        self.lock_kind(key)
+        lane = self._describe_lane(key)
         found = self.query(
             WAITING_ROWS_SQL,
             **lane,
@@ -232,6 +235,9 @@ class Store:
         [(can_read_table,)] = self._run(Statement(_CAN_READ_EVENTS_SQL, {}))
         notes_sql = build_notes_sql("wanted.type", "wanted.id", "wanted.seq", can_read_table=can_read_table)
         return _READ_NOTES_SQL.format(notes=notes_sql)
+
+    def _describe_lane(self, key: Key) -> dict[str, str]:
+        return {"type": f"sync.{self.destination}.{key.kind}", "account": key.account or ""}
 
     def _read(self, keys: Collection[Key], lock: str) -> dict[Key, Entry]:
         if not keys:

@@ -47,7 +47,7 @@ class MemoryErp:
                 (f"{kind} {id_}".replace("\x1f", "/"), reason, sorted(digests))
                 for kind, id_, data in rows
                 for reason, digests in data.items()
-                if reason != "fingerprint"
+                if reason not in {"fingerprint", "is_update"}
             ]
 
     def deliver(self, sync: Sync) -> list[tuple[str, str]]:

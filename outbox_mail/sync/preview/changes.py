@@ -18,7 +18,7 @@ CSV_COLUMNS: Final = (
     "field",
     "row_value",
     "record_value",
-    "written",
+    "is_written",
     "code",
     "reason",
 )
@@ -70,7 +70,7 @@ def format_csv_lines(change: PlannedChange) -> Iterator[dict[str, str]]:
             # The difference, such as that between "5" and 5, would be invisible.
             row, record = _format_json(values.row), _format_json(values.record)
         written = "yes" if values.is_written else "no"
-        yield line | {"field": name, "row_value": row, "record_value": record, "written": written}
+        yield line | {"field": name, "row_value": row, "record_value": record, "is_written": written}
 
 
 def _format_value(value: Any) -> str:

@@ -24,6 +24,7 @@ from outbox_mail.sync.preview.api import ReadingApi, open_reading_api
 from outbox_mail.sync.preview.candidates import Candidate
 from outbox_mail.sync.preview.changes import Action, FieldValues, PlannedChange
 from outbox_mail.sync.preview.client import PreviewClient
+from outbox_mail.sync.preview.matched_records import MatchedRecords
 from outbox_mail.sync.records import build_doubt, build_rejection, is_in_doubt
 from outbox_mail.sync.row_errors import check_row
 from outbox_mail.sync.rows import Key
@@ -52,8 +53,13 @@ class Planner:
     """Plans one group of rows. It remembers the rows and records that it reads, so use a new one for each group."""
 
     def __init__(
-        self, source: Source, client: PreviewClient, read_candidates: Callable[[Collection[Key]], dict[Key, Candidate]]
+        self,
+        source: Source,
+        client: PreviewClient,
+        read_candidates: Callable[[Collection[Key]], dict[Key, Candidate]],
+        matched: MatchedRecords,
     ) -> None:
+        self._matched = matched
         self._source, self._client, self._read_candidates = source, client, read_candidates
         self._candidates: dict[Key, Candidate] = {}
         self._changes: dict[Key, PlannedChange | None] = {}
@@ -117,6 +123,8 @@ class Planner:
         if not row.exists:
             return found and self._plan_deletion(key, found.record)
         if found:
+            if found.is_matched:
+                self._matched.claim(key, str(found.record["id"]))
             return self._plan_update(key, snapshot, found, path)
         if not row.is_wanted:
             return None

@@ -11,6 +11,7 @@ from outbox_mail.sync.emission import is_valid_entity
 from outbox_mail.sync.preview.candidates import read_candidates
 from outbox_mail.sync.preview.changes import PlannedChange
 from outbox_mail.sync.preview.client import ApiUnreadableError, PreviewClient
+from outbox_mail.sync.preview.matched_records import MatchedRecords
 from outbox_mail.sync.preview.planner import GROUP_SIZE, Planner, describe_change
 from outbox_mail.sync.rows import Key, Row
 from outbox_mail.sync.scan_pages import RowPages
@@ -38,7 +39,7 @@ class PreviewScan:
 
     def run(self) -> Generator[tuple[int, list[PlannedChange]]]:
         """Yield the number of rows in each group, and their changes."""
-        with closing(PreviewClient(self._source, self._api_class)) as client:
+        with closing(PreviewClient(self._source, self._api_class)) as client, closing(MatchedRecords()) as matched:
             groups = self._read_groups()
             while True:
                 # The caller's own code, which runs between the groups, must not find itself in the account's context.
@@ -47,7 +48,7 @@ class PreviewScan:
                     if rows is None:
                         return
                     try:
-                        changes = self._plan(client, rows)
+                        changes = self._plan(client, matched, rows)
                     except ApiUnreadableError as failure:
                         raise failure.error from failure.error.__cause__
                 yield len(rows), changes
@@ -61,10 +62,10 @@ class PreviewScan:
                     rows = select_named(Store(handle, source.destination), rows).rows
             yield from batched(rows, GROUP_SIZE, strict=False)
 
-    def _plan(self, client: PreviewClient, rows: Sequence[Row]) -> list[PlannedChange]:
+    def _plan(self, client: PreviewClient, matched: MatchedRecords, rows: Sequence[Row]) -> list[PlannedChange]:
         source, reason = self._source, "The primary key is empty, too long or not printable, so the row gets no event"
         read = partial(read_candidates, source, select_repairs=self._select_repairs if self._is_repair else None)
-        changes = Planner(source, client, read).plan([row.key for row in rows if is_valid_entity(row.key)])
+        changes = Planner(source, client, read, matched).plan([row.key for row in rows if is_valid_entity(row.key)])
         invalid = [row.key for row in rows if row.is_wanted and not is_valid_entity(row.key)]
         return changes + [
             describe_change(source, key, "stop", code="sync_key_invalid", reason=reason) for key in invalid

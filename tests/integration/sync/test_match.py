@@ -216,6 +216,89 @@ def test_row_whose_record_is_gone_is_not_matched_again_without_a_decision(shop: 
     assert shop.erp.list_writes() == []
 
 
+@both_sizes
+def test_second_row_that_matches_a_record_stops_until_it_is_linked(shop: LocalShop, batch_size: int) -> None:
+    deploy(shop, batch_size)
+    id_ = add_customer(shop.erp, email=ADA)
+    shop.save_all("customer", {7: {"email": ADA}, 8: {"email": ADA}})
+    assert shop.deliver() == ["customer sync_record_taken"]
+    [stopped] = [each for each in (7, 8) if shop.get_status("customer", each).state == "failed"]
+
+    shop.link("customer", stopped, id_)
+    shop.save("customer", 15 - stopped, name="First")
+    shop.save("customer", stopped, phone="1")
+    assert shop.deliver() == []
+    assert shop.erp.tables["customers"][id_]["phone"] == "1"
+
+    shop.sync.repair("customer", [15 - stopped])
+    shop.sync.repair("customer", [stopped])
+    assert shop.deliver() == []
+    assert shop.erp.tables["customers"][id_]["name"] == "First"
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("batch_size", [1, 10])
+def test_row_does_not_take_a_record_whose_sku_changes_later(shop: LocalShop, batch_size: int) -> None:
+    deploy(shop, batch_size)
+    shop.save("product", 1, sku="TEA")
+    shop.deliver()
+    shop.save("product", 2, sku="TEA")
+    assert shop.deliver() == ["product sync_record_taken"]
+
+    shop.save("product", 1, sku="OLD-TEA")
+    shop.deliver()
+    shop.decide("requeue", "product", 2)
+
+    assert shop.deliver() == []
+    assert [each["sku"] for each in shop.erp.tables["products"].values()] == ["OLD-TEA", "TEA"]
+
+
+@both_sizes
+def test_record_that_is_deleted_during_the_match_is_not_taken(shop: LocalShop, batch_size: int) -> None:
+    deletions = []
+
+    class SlowErp(MatchingErp):
+        def match(self, kind, rows):
+            pairs = list(super().match(kind, rows))
+            if deletions:
+                shop.attempt("product", deletions.pop())
+            return pairs
+
+    deploy(shop, batch_size, SlowErp)
+    shop.save("product", 1, sku="TEA")
+    shop.deliver()
+    shop.delete("product", 1)
+    shop.save_all("product", {2: {"sku": "TEA"}, 3: {"sku": "RICE"}})
+    deletions.append(1)
+
+    shop.attempt("product", 2)
+
+    assert shop.deliver() == []
+    assert shop.get_record("product", 2)["sku"] == "TEA"
+
+
+def test_archived_record_of_a_deleted_row_is_not_taken(shop: LocalShop) -> None:
+    deploy(shop, api=type("ArchivingErp", (MatchingErp,), {"delete": lambda *_: None}))
+    shop.save("product", 1, sku="TEA")
+    shop.deliver()
+    shop.delete("product", 1)
+    shop.save("product", 2, sku="TEA")
+
+    assert shop.deliver() == ["product sync_record_taken"]
+
+
+def test_update_that_is_a_rows_first_event_reaches_its_matched_record(shop: LocalShop) -> None:
+    shop.connection.execute("INSERT INTO shop_customer (id, name, email) VALUES (7, 'Ada', %s)", [ADA])
+    deploy(shop)
+    id_ = add_customer(shop.erp, email=ADA)
+    before = deepcopy(shop.erp.tables["customers"][id_])
+
+    shop.save("customer", 7, phone="1")
+
+    assert shop.deliver() == []
+    assert shop.erp.tables["customers"][id_] == before | {"phone": "1"}
+
+
 INVALID_RESULTS = {
     "records without rows": lambda _rows, record: [record],
     "a record": lambda _rows, record: record,

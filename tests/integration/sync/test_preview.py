@@ -70,14 +70,13 @@ def test_first_load(previewed, api, batch_size):
     assert {each.action for each in previewed.sync.preview()} == {"stop"}
 
 
-@pytest.mark.release
 def test_rows_that_match_one_record(previewed):
     previewed.erp.add("customers", name="Ada", phone="01")
     previewed.deploy(api=PhoneErp)
     previewed.save("customer", 1, phone="01")
     previewed.save("customer", 2, phone="01")
 
-    assert len(check_preview(previewed)) == 2
+    assert check_preview(previewed) == {"customer 1": "match", "customer 2": "stop"}
 
 
 def test_match_receives_the_changes_after_the_first_event(previewed):

@@ -313,7 +313,12 @@ def test_row_that_is_deleted_after_an_uncertain_creation_leaves_no_record(shop: 
 
 
 def test_requeued_creations_are_postponed_instead_of_occupying_the_worker(shop: LocalShop) -> None:
-    shop.deploy(api=LaggingErp)
+    class TwoStepErp(LaggingErp):
+        def create(self, kind, fields):
+            self.client.get("customers")  # After two requests, a rejected creation may have left a record.
+            return super().create(kind, fields)
+
+    shop.deploy(api=TwoStepErp)
     for id_ in range(5):
         shop.save("customer", id_, name="")
     assert shop.deliver() == ["customer http_422"] * 5

@@ -15,6 +15,7 @@ from uuid import UUID
 import httpx2
 
 from outbox_mail.config.toml_table import TomlKeys
+from outbox_mail.constants import POSTPONED_CODE
 from outbox_mail.errors import (
     AccountNotFoundError,
     AccountUnavailableError,
@@ -191,7 +192,9 @@ class ApiDestination:
         self, event: OutgoingEvent, error: BaseException, deadline: Deadline, transport: ApiTransport | None
     ) -> ProviderError:
         failure = self._classify_exception(event, error, transport)
-        if isinstance(error, EventRefusedError | AccountNotFoundError):
+        # Only a Sync raises this code itself, and only after the API has answered.
+        is_sync_wait = isinstance(error, ProviderError) and error.code == POSTPONED_CODE
+        if is_sync_wait or isinstance(error, EventRefusedError | AccountNotFoundError):
             return failure
         if transport is None:
             # An SDK's requests cannot be observed, so only the function can report that they had no effect.
