@@ -121,7 +121,8 @@ class Batch:
                 return False
             taken = {key: each for key, each in snapshots.items() if self._may_join(each)}
             if taken and self._may_take(current):
-                taken[self._key] = current
+                # The request lists the rows in the order of their changes, so none overtakes another in it.
+                taken = {self._key: current} | {key: taken[key] for key in waiting if key in taken}
             else:
                 taken.clear()
             for key, (row, state, entry) in taken.items():

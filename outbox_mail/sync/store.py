@@ -212,7 +212,8 @@ class Store:
             rejected_before=str(rejected_before),
             only_provider="",
         )
-        return list(dict.fromkeys(Key.from_entity(key.kind, entity_id) for (entity_id,) in found))
+        in_order = sorted(found, key=lambda each: tuple(each[1:]))
+        return list(dict.fromkeys(Key.from_entity(key.kind, entity_id) for entity_id, *_ in in_order))
 
     def read_holders(self, kind: str, account: str | None, record_ids: Collection[str]) -> dict[Key, Entry]:
         """Return the entries of the account's rows that have one of these records."""

@@ -21,10 +21,10 @@ It also disables JIT compilation, which the estimated cost of ``WAITING_ROWS_SQL
 # The rows are those that follow the batch's own event in the queue. Their events come next and leave the queue, so the
 # following batch does not have to read past them. Each OFFSET 0 makes a cheap condition run before a costly one.
 WAITING_ROWS_SQL: Final = f"""
-    SELECT m.entity_id FROM (
+    SELECT m.entity_id, m.created_at, m.event_id FROM (
         SELECT m.* FROM (
             SELECT id, event_id, destination, type, account, entity_type, entity_id, ordering_key, tags, status,
-                hold_id, due_at, attempt_count, error_code, priority
+                hold_id, due_at, attempt_count, error_code, priority, created_at
             FROM outbox_event_deliveries
             WHERE destination = %(destination)s AND status <> 'FAILED' AND sent_at IS NULL AND created_at >= (
                 SELECT own.created_at FROM outbox_event_deliveries own
