@@ -116,12 +116,11 @@ def judge_rejection(source: Source, store: Store, row: Row, state: SyncState, ev
 
     store.query(_DISABLE_JIT_SQL)
     # An event that finishes between two queries must be seen by one of them, so arrivals are read last.
-    if has_unfinished(0):
-        return Judgement(Verdict.WAIT)
-    if arrived_at := find_arrival(rejected_at):
-        return Judgement(Verdict.RETRY, arrived_at)
-    # Another rejected row may yet succeed, if a change has arrived since its own rejection.
-    if has_unfinished(math.inf) and has_unfinished(find_arrival(rejected_at - _LOOK_BACK_SECONDS)):
-        return Judgement(Verdict.WAIT)
+    if has_unfinished(math.inf):
+        if has_unfinished(0):
+            return Judgement(Verdict.WAIT)
+        # Only rejected rows are left. One may yet succeed, if a change has arrived since its own rejection.
+        if not find_arrival(rejected_at) and has_unfinished(find_arrival(rejected_at - _LOOK_BACK_SECONDS)):
+            return Judgement(Verdict.WAIT)
     arrived_at = find_arrival(rejected_at)
     return Judgement(Verdict.RETRY if arrived_at else Verdict.FINAL, arrived_at)

@@ -76,7 +76,7 @@ def test_rows_that_match_one_record(previewed):
     previewed.save("customer", 1, phone="01")
     previewed.save("customer", 2, phone="01")
 
-    assert check_preview(previewed) == {"customer 1": "match", "customer 2": "stop"}
+    assert check_preview(previewed) == {"customer 1": "match", "customer 2": "sync_record_taken"}
 
 
 def test_match_receives_the_changes_after_the_first_event(previewed):

@@ -315,7 +315,8 @@ def test_row_that_is_deleted_after_an_uncertain_creation_leaves_no_record(shop: 
 def test_requeued_creations_are_postponed_instead_of_occupying_the_worker(shop: LocalShop) -> None:
     class TwoStepErp(LaggingErp):
         def create(self, kind, fields):
-            self.client.get("customers")  # After two requests, a rejected creation may have left a record.
+            # After two requests, a rejected creation may have left a record.
+            self.fetch(kind, "1")
             return super().create(kind, fields)
 
     shop.deploy(api=TwoStepErp)

@@ -192,9 +192,7 @@ class ApiDestination:
         self, event: OutgoingEvent, error: BaseException, deadline: Deadline, transport: ApiTransport | None
     ) -> ProviderError:
         failure = self._classify_exception(event, error, transport)
-        # Only a Sync raises this code itself, and only after the API has answered.
-        is_sync_wait = isinstance(error, ProviderError) and error.code == POSTPONED_CODE
-        if is_sync_wait or isinstance(error, EventRefusedError | AccountNotFoundError):
+        if _has_known_outcome(error):
             return failure
         if transport is None:
             # An SDK's requests cannot be observed, so only the function can report that they had no effect.
@@ -278,6 +276,13 @@ def _check_remote_ids(check: Callable[[], None]) -> None:
             retry_after_seconds=error.retry_after_seconds,
             reach=FailureScope.ONE,
         ) from None
+
+
+def _has_known_outcome(error: BaseException) -> bool:
+    """Return whether the function has said what became of its writes."""
+    # Only a Sync raises this code itself, and only after the API has answered.
+    is_sync_wait = isinstance(error, ProviderError) and error.code == POSTPONED_CODE
+    return is_sync_wait or isinstance(error, EventRefusedError | AccountNotFoundError)
 
 
 def _is_refused_write(error: BaseException, failure: ProviderError, transport: ApiTransport | None) -> bool:
