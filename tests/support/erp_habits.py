@@ -28,6 +28,10 @@ def register_similar_customers(shop: DeployedShop) -> None:
 
 def place_large_order(shop: DeployedShop) -> None:
     shop.add_shared_products(range(200, 320))
+    sql = """INSERT INTO outbox_event_remote_ids (entity_type, entity_id, destination, remote_id, seq)
+        VALUES ('product', %s, 'erp', %s, 0)"""
+    for id_ in range(200, 320):
+        shop.connection.execute(sql, [str(id_), str(shop.get_record("product", id_)["id"])])
     shop.save("order", 101, customer_id=7, lines=[(id_, 1) for id_ in range(200, 320)])
 
 
