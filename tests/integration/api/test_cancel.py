@@ -282,7 +282,7 @@ def test_routes_that_need_a_newer_schema_ask_for_the_migration(
     database_url: str, folder: Path, api_settings: dict[str, str]
 ) -> None:
     url = build_role_url("api", database_url)
-    downgrade(database_url)
+    downgrade(database_url, "0028")
     with run_api_in_thread(url, folder, **api_settings) as api:
         id_ = api.post_email(entity=["order", 1]).json["id"]
         assert api("GET", "/health").status == 200
