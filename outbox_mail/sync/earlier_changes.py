@@ -77,7 +77,7 @@ HAS_UNFINISHED_SQL: Final = f"""
 
 
 class Verdict(Enum):
-    """What to do with a rejected row."""
+    """The decision about a rejected row."""
 
     WAIT = auto()
     """An earlier change is unfinished."""

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 
 class Origin(StrEnum):
-    """How a record became the row's. The values are stored."""
+    """The way in which a row got its record. The values are stored."""
 
     CREATED = "created"
     """``create()`` has returned it."""
@@ -21,7 +21,7 @@ class Origin(StrEnum):
 
 
 class Request(IntEnum):
-    """What the notes ask of the next attempt, even if no field has changed. Each includes those before it."""
+    """The work that the next attempt must do even if no field has changed. Each value includes the lower ones."""
 
     NOTHING = 0
     FIND = 1
@@ -54,7 +54,7 @@ class RecordState:
 
 @dataclass(frozen=True, kw_only=True)
 class NoteState:
-    """What the notes have said so far."""
+    """The combined effect of the notes that have been applied."""
 
     sequence: int = 0
     """The number of the last event whose note has been applied."""
@@ -93,7 +93,7 @@ class AttemptState:
 
 @dataclass(frozen=True, kw_only=True)
 class BatchState:
-    """What batches have done with the row."""
+    """The row's part in batches."""
 
     sequence: int = 0
     """The number of the row's last event when a batch took the row, or left it to its own event."""

@@ -85,7 +85,7 @@ class OwnershipHistory:
         self._log: list[str] = []
         self._violations: list[str] = []
         self.counts: Counter[str] = Counter()
-        """How often each action has occurred."""
+        """The number of rows for each action."""
         self._erp.protects_linked_records = True
         self._erp.respond = self._respond
 

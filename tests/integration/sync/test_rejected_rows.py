@@ -1,4 +1,4 @@
-"""What a rejection leaves behind must not mislead later attempts."""
+"""The state that a rejection stores must not mislead later attempts."""
 
 import pytest
 
