@@ -160,7 +160,7 @@ class _Attempt:
     def _judge_stored_rejection(self, store: Store, snapshot: Snapshot) -> Judgement:
         """Return what to do about the row's rejection, or raise the reason why the event must wait."""
         rejected_at = snapshot.state.attempt.rejected_at or 0
-        judgement = judge_rejection(self._source, store, snapshot.row, snapshot.state, self._api.event.id)
+        judgement = judge_rejection(self._source, store, snapshot.row, self._api.event.id, rejected_at)
         # An event that has led a batch has used its share of the rate, so it is tried again by its next attempt.
         if judgement.verdict is Verdict.WAIT or (judgement.verdict is Verdict.RETRY and self._has_used_api):
             seconds = (snapshot.entry.read_at - rejected_at) / 4
@@ -169,11 +169,10 @@ class _Attempt:
 
     def _wait_for_earlier_changes(self, snapshot: Snapshot) -> None:
         """Postpone the event if the API's answer may be due to an earlier change that this attempt has overtaken."""
-        row, state, entry = snapshot
+        row, _, entry = snapshot
         with self._source.orm.begin() as handle:
             store = Store(handle, self._source.destination)
-            state = transitions.store_rejection(state, None, entry.read_at)
-            verdict = judge_rejection(self._source, store, row, state, self._api.event.id).verdict
+            verdict = judge_rejection(self._source, store, row, self._api.event.id, entry.read_at).verdict
             current = store.lock([self._key]).get(self._key)
             if current and current.state.attempt.id == self._id:
                 rejected = transitions.store_rejection(current.state, None, entry.read_at)

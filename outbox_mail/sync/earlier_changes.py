@@ -1,13 +1,12 @@
 """Decides whether a rejection is final, or may be due to an earlier change that the row has overtaken.
 
 The API rejects a new product while the deletion that frees its SKU is on its way, and a customer's deletion while that
-of an order is. An ORM does not report insertions and deletions in the order that the API needs, so these follow their
-whole transaction. To keep rejected rows from waiting for each other for ever, a row that was rejected since the last
-earlier change arrived counts as finished.
+of an order is. An ORM does not write rows in the order that the API needs, so a change follows its whole transaction.
+
+A rejected row counts as unfinished only while it is owed another try, because an earlier change has arrived since its
+rejection. That depends on no other rejected row, so such rows neither wait for each other for ever, nor fail in turn.
 """
 
-import math
-import uuid
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
@@ -18,62 +17,59 @@ from outbox_mail.outbox.message_state import MessageState, build_pending_state_s
 from outbox_mail.outbox.write.text_encoding import encode_array
 from outbox_mail.sync.rows import Row
 from outbox_mail.sync.source import Source
-from outbox_mail.sync.state import SyncState
 from outbox_mail.sync.store import Store
-
-_OWN_CREATED_AT: Final = """(
-    SELECT own.created_at FROM outbox_event_deliveries own
-    WHERE own.event_id = CAST(%(event_id)s AS uuid) AND own.destination = %(destination)s)"""
-
-# The first conditions are those of the index outbox_event_deliveries_sync. A transaction's event ids ascend.
-# A batch's events finish long after it has written their rows, so their states say whether they were overtaken.
-_IS_EARLIER: Final = f"""
-    m.type = kind.type AND coalesce(m.account, '') = %(account)s AND m.status <> 'FAILED'
-    AND starts_with(m.type, 'sync.') AND m.destination = %(destination)s
-    AND m.created_at <= {_OWN_CREATED_AT}
-    AND (m.created_at < {_OWN_CREATED_AT} OR m.event_id < CAST(%(last_event_id)s AS uuid))
-    AND (m.entity_type, m.entity_id) <> (%(kind)s, %(entity_id)s)
-    AND NOT EXISTS (
-        SELECT FROM outbox_event_remote_ids r
-        WHERE r.entity_type = m.entity_type AND r.entity_id = m.entity_id AND r.destination = m.destination
-            AND (r.sync_state ->> 'served_by' = %(attempt_id)s AND m.event_id < CAST(%(event_id)s AS uuid)
-                OR CAST(r.sync_state ->> 'served_at' AS float8) < CAST(%(served_before)s AS float8))
-            AND CAST(r.sync_state ->> 'served_sequence' AS bigint)
-                >= (SELECT e.seq FROM outbox_events e WHERE e.id = m.event_id)
-        OFFSET 0)"""
-
-_LOOK_BACK_SECONDS: Final = 600
-"""Bounds the search for the last arrival. A rejected row looks at the earlier changes far more often than this."""
 
 _DISABLE_JIT_SQL: Final = "SELECT set_config('jit', 'off', true)"
 
-LAST_ARRIVAL_SQL: Final = f"""
-    SELECT CAST(extract(epoch FROM max(last.sent_at)) AS float8)
-    FROM unnest(CAST(%(types)s AS text[])) AS kind (type) CROSS JOIN LATERAL (
-        SELECT m.sent_at FROM outbox_event_deliveries m
-        WHERE {_IS_EARLIER} AND m.sent_at > to_timestamp(CAST(%(since)s AS float8))
-        ORDER BY m.sent_at DESC LIMIT 1) last"""
-
-# An event that waits for another row does not count, because that row may be a dead letter, or the rejected row itself.
-HAS_UNFINISHED_SQL: Final = f"""
-    SELECT FROM unnest(CAST(%(types)s AS text[])) AS kind (type) CROSS JOIN LATERAL (
-        SELECT m.id, m.event_id, m.destination, m.type, m.account, m.entity_type, m.entity_id, m.ordering_key, m.tags,
-            m.status, m.hold_id, m.due_at, m.attempt_count, m.error_code, m.priority, (
-                SELECT CAST(r.sync_state ->> 'rejected_at' AS float8) FROM outbox_event_remote_ids r
-                WHERE r.entity_type = m.entity_type AND r.entity_id = m.entity_id AND r.destination = m.destination
-                    AND (m.status = 'SENDING' OR r.sync_state -> 'rejected_sequence' IS NOT NULL)
+# One snapshot sees each event either as unfinished or as arrived. The conditions of "changes" and each ORDER BY are
+# those of the index outbox_event_deliveries_sync, and each OFFSET 0 makes a cheap condition run before a costly one.
+# An event that waits for another row, or that its own attempt has postponed, does not count. It may be waiting for a
+# dead letter, or for the rejected row itself.
+_JUDGE_SQL: Final = f"""
+    WITH own AS (
+        SELECT created_at FROM outbox_event_deliveries
+        WHERE event_id = CAST(%(event_id)s AS uuid) AND destination = %(destination)s
+    ), kinds AS (
+        SELECT unnest(CAST(%(types)s AS text[])) AS type
+    ), changes AS NOT MATERIALIZED (
+        SELECT id, event_id, destination, type, account, entity_type, entity_id, ordering_key, tags, status, hold_id,
+            due_at, attempt_count, error_code, priority, created_at, sent_at
+        FROM outbox_event_deliveries
+        WHERE coalesce(account, '') = %(account)s AND status <> 'FAILED' AND starts_with(type, 'sync.')
+            AND destination = %(destination)s
+    ), arrival AS MATERIALIZED (
+        SELECT max(last.sent_at) AS arrived_at FROM kinds CROSS JOIN LATERAL (
+            SELECT c.sent_at FROM changes c
+            WHERE c.type = kinds.type AND c.created_at <= (SELECT created_at FROM own)
+                AND c.sent_at > to_timestamp(CAST(%(rejected_at)s AS float8))
+            ORDER BY c.sent_at DESC LIMIT 1) last
+    )
+    SELECT CAST(extract(epoch FROM arrived_at) AS float8), EXISTS (
+        SELECT FROM kinds CROSS JOIN LATERAL (
+            SELECT c.*, (
+                SELECT r.sync_state FROM outbox_event_remote_ids r
+                WHERE r.entity_type = c.entity_type AND r.entity_id = c.entity_id AND r.destination = c.destination
                     AND CAST(r.sync_state ->> 'sequence' AS bigint)
-                        >= (SELECT e.seq FROM outbox_events e WHERE e.id = m.event_id)
-            ) AS rejected_at
-        FROM outbox_event_deliveries m
-        WHERE {_IS_EARLIER} AND m.sent_at IS NULL AND m.hold_id IS DISTINCT FROM 0
-        ORDER BY m.sent_at DESC, m.created_at DESC OFFSET 0) m
-    WHERE CASE
-        WHEN m.rejected_at IS NOT NULL AND m.rejected_at >= CAST(%(rejected_before)s AS float8) THEN false
-        WHEN m.status = 'SENDING' THEN true
-        WHEN m.rejected_at IS NULL AND m.error_code = '{POSTPONED_CODE}' THEN false
-        ELSE {build_pending_state_sql(EVENTS)} <> '{MessageState.BLOCKED}' AND NOT EXISTS ({BLOCKERS_SQL} OFFSET 0) END
-    LIMIT 1"""
+                        >= (SELECT e.seq FROM outbox_events e WHERE e.id = c.event_id)
+            ) AS state
+            FROM changes c
+            WHERE c.type = kinds.type AND c.sent_at IS NULL AND c.created_at <= (SELECT created_at FROM own)
+                AND (c.entity_type, c.entity_id) <> (%(kind)s, %(entity_id)s) AND c.hold_id IS DISTINCT FROM 0
+            ORDER BY c.sent_at DESC, c.created_at DESC OFFSET 0) m
+        WHERE CASE
+            WHEN m.state ? 'rejected_at' AND (arrived_at IS NOT NULL OR NOT EXISTS (
+                SELECT FROM kinds CROSS JOIN LATERAL (
+                    SELECT FROM changes c
+                    WHERE c.type = kinds.type AND c.created_at <= m.created_at
+                        AND c.sent_at > to_timestamp(CAST(m.state ->> 'rejected_at' AS float8))
+                    ORDER BY c.sent_at LIMIT 1) later
+            )) THEN false
+            WHEN m.status = 'SENDING' THEN true
+            WHEN m.error_code = '{POSTPONED_CODE}' AND m.state ? 'tried_fingerprint'
+                AND NOT m.state ?| ARRAY['rejected_sequence', 'lease_ends_at'] THEN false
+            ELSE {build_pending_state_sql(EVENTS)} <> '{MessageState.BLOCKED}'
+                AND NOT EXISTS ({BLOCKERS_SQL} OFFSET 0) END)
+    FROM arrival"""
 
 
 class Verdict(Enum):
@@ -93,34 +89,20 @@ class Judgement(NamedTuple):
     arrived_at: float = 0
 
 
-def judge_rejection(source: Source, store: Store, row: Row, state: SyncState, event_id: str) -> Judgement:
+def judge_rejection(source: Source, store: Store, row: Row, event_id: str, rejected_at: float) -> Judgement:
     """Compare a rejection with the account's earlier changes to rows of the same kind, or any kind for a deletion."""
-    key, rejected_at = row.key, state.attempt.rejected_at or 0
-    kinds = [key.kind] if row.exists else list(source.kinds)
-    scope = {
-        "types": encode_array([source.get_event_type(kind) for kind in kinds]),
-        "account": key.account or "",
-        "event_id": event_id,
-        "last_event_id": event_id if row.exists and state.record.id else str(uuid.MAX),
-        "attempt_id": state.attempt.id or "",
-        "kind": key.kind,
-        "entity_id": key.entity_id,
-    }
-
-    def has_unfinished(rejected_before: float) -> bool:
-        times = {"rejected_before": str(rejected_before), "served_before": str(rejected_at)}
-        return bool(store.query(HAS_UNFINISHED_SQL, **scope, **times, only_provider=""))
-
-    def find_arrival(since: float) -> float:
-        return store.query(LAST_ARRIVAL_SQL, **scope, since=str(since), served_before=str(since))[0][0] or 0
-
+    kinds = [row.key.kind] if row.exists else list(source.kinds)
     store.query(_DISABLE_JIT_SQL)
-    # An event that finishes between two queries must be seen by one of them, so arrivals are read last.
-    if has_unfinished(math.inf):
-        if has_unfinished(0):
-            return Judgement(Verdict.WAIT)
-        # Only rejected rows are left. One may yet succeed, if a change has arrived since its own rejection.
-        if not find_arrival(rejected_at) and has_unfinished(find_arrival(rejected_at - _LOOK_BACK_SECONDS)):
-            return Judgement(Verdict.WAIT)
-    arrived_at = find_arrival(rejected_at)
-    return Judgement(Verdict.RETRY if arrived_at else Verdict.FINAL, arrived_at)
+    [(arrived_at, has_unfinished)] = store.query(
+        _JUDGE_SQL,
+        types=encode_array([source.get_event_type(kind) for kind in kinds]),
+        account=row.key.account or "",
+        event_id=event_id,
+        kind=row.key.kind,
+        entity_id=row.key.entity_id,
+        rejected_at=str(rejected_at),
+        only_provider="",
+    )
+    if has_unfinished:
+        return Judgement(Verdict.WAIT)
+    return Judgement(Verdict.RETRY, arrived_at) if arrived_at else Judgement(Verdict.FINAL)

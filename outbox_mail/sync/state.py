@@ -99,10 +99,6 @@ class BatchState:
     """The number of the row's last event when a batch took the row, or left it to its own event."""
     served_sequence: int = 0
     """The number of the last event whose changes a batch has written."""
-    served_by: str | None = None
-    """The id of the attempt that sent that batch."""
-    served_at: float | None = None
-    """The time by which that batch had written the row."""
     lease_ends_at: float | None = None
     """The time until which a batch may be writing the record."""
 
@@ -159,8 +155,6 @@ class SyncState:
             "rejected_at": attempt.rejected_at,
             "batch_sequence": batch.sequence,
             "served_sequence": batch.served_sequence,
-            "served_by": batch.served_by,
-            "served_at": batch.served_at,
             "lease_ends_at": batch.lease_ends_at,
             "stored_id": self.stored_id,
             "stored_revision": self.stored_revision,
@@ -177,8 +171,6 @@ class SyncState:
             batch=BatchState(
                 sequence=values.get("batch_sequence", 0),
                 served_sequence=values.get("served_sequence", 0),
-                served_by=values.get("served_by"),
-                served_at=values.get("served_at"),
                 lease_ends_at=values.get("lease_ends_at"),
             ),
             stored_id=values.get("stored_id"),

@@ -64,8 +64,7 @@ def finish_attempt(
     elif record.id is None:
         record = replace(point_to(record, record_id, Origin.CREATED, now), has_baseline=True)
     if state.batch.lease_ends_at:
-        served = replace(state.batch, served_sequence=state.batch.sequence, served_by=state.attempt.id, served_at=now)
-        state = replace(state, batch=served)
+        state = replace(state, batch=replace(state.batch, served_sequence=state.batch.sequence))
     # The write may have overwritten a value that was received during it. That field stays marked, and is written back.
     received = {name for each in later if each.note.reason is Reason.RECEIVED for name in each.note.digests}
     confirmed = {name: digest for name, digest in written.items() if name not in received}

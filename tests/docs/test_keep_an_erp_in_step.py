@@ -254,7 +254,7 @@ def test_bulk_update_and_bulk_deletion(shop: GuideShop) -> None:
     assert "has no delete() method" in str(shop.run().get_row("product", 2).error)
 
 
-@pytest.mark.parametrize(("endpoint", "request_count"), [("bulk", 2), ("import", 10)])
+@pytest.mark.parametrize(("endpoint", "request_count"), [("bulk", 4), ("import", 10)])
 def test_rejected_product_of_a_batch_fails_alone(guide_shop: GuideShop, endpoint: str, request_count: int) -> None:
     shop = guide_shop
     names = shop.run_snippet("batches")

@@ -168,8 +168,8 @@ def test_pause_of_the_type_stops_a_running_event_from_taking_other_rows(shop: Lo
 
 def test_batch_leaves_out_a_row_that_waits_for_a_link(shop: LocalShop) -> None:
     deploy(shop)
-    shop.save("customer", 7)
     shop.save("customer", 8, name="")
+    shop.save("customer", 7)
     for id_, customer_id in enumerate([7, 8, 7], start=41):
         shop.save("order", id_, customer_id=customer_id)
 
@@ -183,8 +183,12 @@ def test_batch_leaves_out_a_row_that_waits_for_a_link(shop: LocalShop) -> None:
     assert shop.read_records() == shop.read_rows()
 
 
-@pytest.mark.parametrize("rejected_id", [1, 3], ids=["row of the batch's event", "other row"])
-def test_rejected_row_fails_alone_with_the_apis_reason(shop: LocalShop, rejected_id: int) -> None:
+@pytest.mark.parametrize(
+    ("rejected_ids", "writes"),
+    [([1], ["POST customers/bulk 5"]), ([3, 4], ["POST customers/bulk 5", "POST customers/bulk 2"])],
+    ids=["row of the batch's event", "later rows, which are tried again together"],
+)
+def test_rejected_row_fails_alone_with_the_apis_reason(shop: LocalShop, rejected_ids, writes) -> None:
     class QuotingErp(BulkErp):
         def create_many(self, kind, records):
             pairs = zip(records, super().create_many(kind, records), strict=True)
@@ -195,11 +199,11 @@ def test_rejected_row_fails_alone_with_the_apis_reason(shop: LocalShop, rejected
 
     deploy(shop, QuotingErp)
     for id_ in IDS:
-        shop.save("customer", id_, name="" if id_ == rejected_id else "Ada", phone="0212-555-0199")
+        shop.save("customer", id_, name="" if id_ in rejected_ids else "Ada", phone="0212-555-0199")
 
-    assert shop.deliver() == ["customer event_refused"]
-    assert len(shop.erp.requests) == 2
-    status = shop.get_status("customer", rejected_id)
+    assert shop.deliver() == ["customer event_refused"] * len(rejected_ids)
+    assert list_writes(shop) == writes
+    status = shop.get_status("customer", rejected_ids[-1])
     assert status.state == "failed"
     assert "The name is empty" in status.error
     assert "0212-555-0199" not in status.error
@@ -212,8 +216,8 @@ def test_rejected_row_is_tried_again(shop: LocalShop, remedy: str) -> None:
     deploy(shop)
     shop.save("customer", 7)
     shop.save("customer", 8, name=INCOMPLETE_NAME)
-    shop.save("order", 41, customer_id=7)
     shop.save("order", 42, customer_id=8)
+    shop.save("order", 41, customer_id=7)
     assert shop.deliver() == ["order event_refused"]
     assert list_writes(shop) == ["POST customers/bulk 2", "POST orders/bulk 2"]
 

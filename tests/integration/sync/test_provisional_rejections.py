@@ -236,3 +236,31 @@ def test_rejection_outlasts_an_earlier_change_that_is_being_retried(shop: LocalS
 
     assert shop.deliver() == []
     assert read_skus(shop) == {2: "TEA"}
+
+
+def test_invalid_rows_of_many_transactions_do_not_fail_one_after_another(shop: LocalShop) -> None:
+    shop.deploy(*build_kinds(), api=BulkErp)
+    for id_ in range(1, 17):
+        shop.save("customer", id_, name="Ada" if id_ % 2 else "")
+
+    # Customer 2 overtakes customer 1, so every later rejection waits for its second try.
+    for id_ in (2, 1, *range(3, 17)):
+        shop.attempt("customer", id_)
+    for _ in range(2):
+        shop.attempt_each(order_newest_first)
+
+    assert shop.list_unsent() == ["customer http_422"] * 8
+
+
+def test_rejection_waits_for_a_row_that_a_batch_has_written_at_its_second_try(shop: LocalShop) -> None:
+    shop.deploy(*build_kinds(10), api=BulkErp)
+    shop.save_all("product", {id_: {"sku": f"S{id_}"} for id_ in range(1, 5)})
+    shop.deliver()
+
+    # Each product takes the next one's SKU, so the ERP accepts one more row of each batch.
+    shop.save_all("product", {id_: {"sku": f"S{id_ + 1}"} for id_ in range(1, 5)})
+    for id_ in (1, 2, 3, 4, 1):
+        shop.attempt("product", id_)
+
+    assert shop.deliver() == []
+    assert read_skus(shop) == {id_: f"S{id_ + 1}" for id_ in range(1, 5)}

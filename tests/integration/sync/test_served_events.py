@@ -22,15 +22,16 @@ from tests.support.mock_apis.server import Response
 __all__ = ["connect_store", "shop"]
 
 ERP = LimitGroup(("erp",))
-SERVED_IDS = (2, 3, 4)
-OUTCOMES = ["sent", "failed", "sent"]
+SERVED_IDS = (3, 2, 4)
+OUTCOMES = ["waiting", "sent", "sent"]
+"""The rejection of customer 3 is provisional, because the event of customer 2 is unfinished."""
 
 
 @pytest.fixture(autouse=True)
 def _write_batch(shop: LocalShop) -> None:
     """Let the event of customer 1 write four customers. The ERP rejects customer 3."""
     shop.deploy(*build_batched_kinds(10), api=BulkErp)
-    for id_ in (1, *SERVED_IDS):
+    for id_ in (1, *sorted(SERVED_IDS)):
         shop.save("customer", id_, name="" if id_ == 3 else "Ada")
     shop.attempt("customer", 1)
     assert len(shop.erp.tables["customers"]) == 3

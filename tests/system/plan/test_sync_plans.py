@@ -12,7 +12,7 @@ from outbox_mail.sync.earlier_changes import Verdict, judge_rejection
 from outbox_mail.sync.kinds import Kind
 from outbox_mail.sync.rows import Key, Row
 from outbox_mail.sync.source import Source
-from outbox_mail.sync.state import AttemptState, NoteState, SyncState
+from outbox_mail.sync.state import NoteState, SyncState
 from outbox_mail.sync.store import Store
 
 EXECUTE = drivers._execute
@@ -140,8 +140,7 @@ def test_rejection_is_judged_without_reading_unrelated_events(populated_db, plan
     def judge(*, exists: bool) -> Verdict:
         with populated_db.transaction():
             row = Row(Key("customer", "7", None), exists=exists)
-            state = SyncState(attempt=AttemptState(rejected_at=rejected_at))
-            return judge_rejection(source, Store(populated_db, "books"), row, state, event_id).verdict
+            return judge_rejection(source, Store(populated_db, "books"), row, event_id, rejected_at).verdict
 
     assert judge(exists=True) is Verdict.FINAL
     assert judge(exists=False) is Verdict.FINAL
