@@ -53,7 +53,7 @@ from outbox_mail.outbox.limits.connection_limit import RETRY_SECONDS, URGENT_DEL
 from outbox_mail.outbox.limits.rate_limit_store import LocalRateLimitStore
 from outbox_mail.outbox.limits.rate_limiter import RateLimiter, Slot
 from outbox_mail.outbox.limits.rate_limits import RateLimits
-from outbox_mail.outbox.limits.throttled_calls import OUT_OF_TIME_PREFIX, RunningCall, ThrottledCalls
+from outbox_mail.outbox.limits.throttled_calls import OUT_OF_TIME_PREFIX, RunningCall, ThrottledCalls, ThrottledRequest
 from outbox_mail.outbox.policy.failures import (
     UNSUPPORTED_CODES,
     decide_message_specific_failure,
@@ -461,11 +461,16 @@ class Dispatcher:
         if decision.refunds_rate:
             self.limiter.refund_learned_rate(name, priority, request.job.slot)
 
-    def _report_throttled_request(self, name: str, request: SendRequest, started_at: float, seconds: float) -> None:
+    def _report_throttled_request(
+        self, name: str, request: SendRequest, refused: ThrottledRequest, seconds: float
+    ) -> None:
         """Hold other messages back while a call waits, unless its message keeps failing while they succeed."""
         history = request.build_attempt(name).history
         if history is None or not history.strikes:
-            self._slow_provider(name, Overload.RATE, started_at, seconds)
+            # If calls are a whole pause apart, this one has used up the allowance alone, as it would at any rate.
+            interval_seconds = self.limiter.find_interval_seconds(name, request.message.priority)
+            is_own_burst = not refused.is_first and 0 < (refused.pause_seconds or 0) <= interval_seconds
+            self._slow_provider(name, None if is_own_burst else Overload.RATE, refused.started_at, seconds)
 
     def _slow_provider(self, name: str, overload: Overload | None, started_at: float, pause_seconds: float) -> None:
         if pause_seconds:

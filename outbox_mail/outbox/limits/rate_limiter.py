@@ -342,6 +342,10 @@ class RateLimiter:
         if rates:
             self._store.release(rates, token="", refund=True)
 
+    def find_interval_seconds(self, provider: str, priority: int) -> float:
+        """Return the time between two sends under a provider's configured and learned rates, or 0 if it has none."""
+        return max((each.interval_seconds for each in self._find_limits(provider, (), priority)), default=0.0)
+
     def may_move_elsewhere(self, freed: Slot) -> bool:
         """Return whether a slot's provider has a learned concurrency, which this process is not using up."""
         if freed.provider not in self._learners:

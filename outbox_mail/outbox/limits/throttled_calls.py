@@ -41,8 +41,8 @@ class RunningCall:
     at_most_once: bool
     started_at: float
     deadline_at: float
-    report_refusal: Callable[[float, float], None]
-    """Passes the start of a refused request and the length of the wait to the rate limiter."""
+    report_refusal: Callable[[ThrottledRequest, float], None]
+    """Passes a refused request and the length of the wait to the rate limiter."""
     is_waiting: bool = False
     is_out_of_time: bool = False
     """Whether the call had made progress, but could not wait for the limit without passing its deadline."""
@@ -86,7 +86,7 @@ class ThrottledCalls:
             self._calls.add(call)
         # A request that is refused again may be at fault itself, and must not keep the provider paused.
         if not request.repeats:
-            call.report_refusal(request.started_at, seconds)
+            call.report_refusal(request, seconds)
         call.is_waiting = True
         try:
             while must_finish or not self._is_stopping:

@@ -286,3 +286,11 @@ def test_throttling_is_not_an_expired_session(start, server, function, headers):
 
     assert worker.wait_for_outcome(worker.submit()) == ("PENDING", 1)
     assert len(server.received) == 3
+
+
+@pytest.mark.parametrize(("rate", "is_lowered"), [(1, False), (2, True)])
+def test_call_that_uses_up_the_allowance_by_itself_lowers_no_rate(start, rate, is_lowered):
+    worker = start([OK, throttle(1)], keys=f"rate_per_second = {rate}\n")
+
+    assert worker.wait_for_outcome(worker.submit()) == ("SENT", 1)
+    assert ("erp" in worker.limiter.get_learned_limits()) == is_lowered
