@@ -95,8 +95,10 @@ _REPLACEMENT_IDS: Final = """ARRAY(
     SELECT i.id FROM inserted i WHERE i.event_id = ANY (ARRAY(
         SELECT b.id FROM batch b WHERE b.replaced_types <> '{}' OR b.retried_types <> '{}')))"""
 
+# A Sync's event is emitted after its change. Its delivery has the time of the change, by which rejections are judged.
 _ROUTED_COLUMNS: Final = """
     e.id, e.position, e.type, e.priority, e.entity_type, e.entity_id, e.seq, e.trace_context, e.created_at,
+    CASE WHEN starts_with(e.type, 'sync.') THEN e.occurred_at ELSE e.created_at END AS changed_at,
     e.related_entities IS NOT NULL AS has_related_entities, e.replaced_types, e.retried_types, e.account,
     (e.may_be_duplicate IS TRUE)::int AS claims"""
 
@@ -107,7 +109,7 @@ _INSERT_DELIVERIES: Final = f"""
         account, claims)
     SELECT {build_delivery_id_sql("b")}, b.id, d.name, b.type, b.priority, b.entity_type, b.entity_id,
         {build_ordering_key_sql("d.name", "b")}, b.seq, b.trace_context, d.blocks,
-        greatest('2000-01-01', least(b.created_at, now())), least(b.created_at, now()), d.hold_id,
+        greatest('2000-01-01', least(b.changed_at, now())), least(b.created_at, now()), d.hold_id,
         b.has_related_entities, b.account, b.claims
     FROM batch b JOIN wanted d ON {_IS_SUBSCRIBED}
     WHERE d.seq IS NULL OR (b.entity_type, b.entity_id, b.seq) <= (d.entity_type, d.entity_id, d.seq)

@@ -263,7 +263,37 @@ outbox_event_remote_ids: Final = Table(
         postgresql_with={"fastupdate": "off"},
         postgresql_where=text("sync_state IS NOT NULL"),
     ),
+    # A deleted row cannot be asked for its account, so a Sync finds its entry by the key alone.
+    Index(
+        "outbox_event_remote_ids_owned",
+        text("split_part(entity_id, chr(31), 2)"),
+        postgresql_where=text("strpos(entity_id, chr(31)) > 0"),
+    ),
     comment="Each destination's own id for an entity. Retention never deletes these rows",
+)
+
+# sync/changes.py describes the columns. Truncating the empty table would block the application's writes.
+outbox_sync_changes: Final = Table(
+    "outbox_sync_changes",
+    metadata,
+    Column("value", Text(collation="C"), primary_key=True),
+    Column("id", BigInteger, Identity(always=True), primary_key=True),
+    _define_timestamp_column("created_at"),
+    _define_timestamp_column("due_at"),
+    Column("is_bulk", Boolean, nullable=False),
+    Column("destination", Text(collation="C"), nullable=False),
+    Column("kind", Text, nullable=False),
+    Column("account", Text),
+    Column("path", Text, nullable=False),
+    Column("type", Text, nullable=False),
+    Index("outbox_sync_changes_due", "destination", "is_bulk", "due_at"),
+    comment="The rows that triggers have reported to a Sync, until a worker has compared them",
+    postgresql_with={
+        "autovacuum_vacuum_scale_factor": "0",
+        "autovacuum_vacuum_threshold": "5000",
+        "autovacuum_vacuum_cost_delay": "0",
+        "vacuum_truncate": "false",
+    },
 )
 
 _DELIVERIES: Final = "outbox_event_deliveries"

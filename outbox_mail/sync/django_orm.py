@@ -5,19 +5,22 @@
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, Final
 from uuid import UUID
 
 from asgiref.sync import sync_to_async
 from django.core.exceptions import ValidationError
 from django.db import connections, router, transaction
-from django.db.models import Prefetch
+from django.db.models import Prefetch, signals
 
 from outbox_mail.errors import InvalidRequestError
-from outbox_mail.sync.django_watcher import find_child_relation, watch_models
+from outbox_mail.sync import django_relations
 from outbox_mail.sync.kinds import Kind
-from outbox_mail.sync.orm import InstanceMapper, SaveListener
+from outbox_mail.sync.orm import InstanceMapper
 from outbox_mail.sync.rows import Row
+from outbox_mail.sync.tables import Column, Relationship, Table
+
+_is_mapping: Final[ContextVar[bool]] = ContextVar("is_mapping", default=False)
 
 
 class DjangoOrm:
@@ -27,8 +30,6 @@ class DjangoOrm:
         for kind in kinds:
             _validate_model(kind)
         self._kinds = kinds
-        self._is_receiving: ContextVar[bool] = ContextVar("is_receiving", default=False)
-        self._is_watching = False
 
     @contextmanager
     def begin(self) -> Iterator[Any]:
@@ -66,39 +67,37 @@ class DjangoOrm:
 
     def load(self, handle: Any, kind: Kind, ids: Collection[Any], mapper: InstanceMapper, *, lock: bool) -> list[Row]:
         """Read and map the rows that exist. A query that fails in the mapping leaves the transaction usable."""
-        query = _select_rows(handle, kind).filter(pk__in=ids)
-        for name in kind.children:
-            child_model = find_child_relation(kind, name).related_model
-            children = child_model._default_manager.using(handle.alias)
-            # Without a stable order, a new order of the children would count as a change.
-            ordering = children.query.order_by or child_model._meta.ordering
-            query = query.prefetch_related(Prefetch(name, children.order_by(*ordering, "pk")))
+        query = _select_rows(handle, kind).filter(pk__in=ids).prefetch_related(*_list_prefetches(handle, kind))
         if lock and handle.in_atomic_block and self.is_postgresql(handle):
             query = query.select_for_update(no_key=True, of=["self"])
-        instances = list(query)
-        if not instances or not handle.in_atomic_block:
-            return [mapper(str(each.pk), each) for each in instances]
-        with transaction.atomic(handle.alias):
-            rows = [mapper(str(each.pk), each) for each in instances]
-            if any(row.error for row in rows):
-                transaction.set_rollback(True, handle.alias)
+        with _read_from_primary():
+            instances = list(query)
+            if not instances or not handle.in_atomic_block:
+                return [mapper(str(each.pk), each) for each in instances]
+            with transaction.atomic(handle.alias):
+                rows = [mapper(str(each.pk), each) for each in instances]
+                if any(row.error for row in rows):
+                    transaction.set_rollback(True, handle.alias)
         return rows
 
-    @contextmanager
-    def mark_as_receiving(self, handle: Any) -> Iterator[None]:  # noqa: ARG002 - part of the interface
-        """Make ``is_receiving()`` true for this thread or task within a block."""
-        token = self._is_receiving.set(True)
-        try:
-            yield
-        finally:
-            self._is_receiving.reset(token)
+    def list_keys(self, kind: Kind) -> list[Column]:
+        """Return the key of the model's table, followed by those of the tables that it inherits from."""
+        return django_relations.list_keys(kind.model)
 
-    def is_receiving(self, handle: Any) -> bool:  # noqa: ARG002 - part of the interface
-        """Return whether the changes of this thread or task come from the destination."""
-        return self._is_receiving.get()
+    def shares_table(self, kind: Kind) -> bool:  # noqa: ARG002 - part of the interface
+        """Return False, because the base manager of a model reads every row of its table."""
+        return False
+
+    def list_relationships(self, kind: Kind, path: str) -> list[Relationship]:
+        """Return the steps of a path, such as ``"lines.product"``. Raises ``InvalidRequestError`` if it is invalid."""
+        return [django_relations.describe(each) for each in django_relations.follow_path(kind, path)]
+
+    def translate_table(self, handle: Any, table: Table) -> Table:  # noqa: ARG002 - part of the interface
+        """Return the same table."""
+        return table
 
     def join_transaction(self, handle: Any) -> AbstractContextManager[None]:
-        """Make the writes of a block atomic, because Django otherwise commits a row before it sends the signal."""
+        """Make the writes of a block atomic, because Django otherwise commits each of them."""
         atomic: AbstractContextManager[None] = transaction.atomic(handle.alias)
         return atomic
 
@@ -109,13 +108,48 @@ class DjangoOrm:
         result: Result = await sync_to_async(lambda: function(connections[alias]))()
         return result
 
-    def watch(self, listener: SaveListener, sessions: Any) -> None:
-        """Report each save and deletion to the listener."""
-        if sessions is not None:
-            raise InvalidRequestError("sessions", "is only for SQLAlchemy models", "Call watch() without it")
-        if not self._is_watching:
-            watch_models(self._kinds, listener, self.parse_id)
-            self._is_watching = True
+    def call_after_migrations(self, function: Callable[[Any], None]) -> None:
+        """Call a function after ``migrate``, which django-tenants runs for each new schema."""
+        model = self._kinds[0].model
+
+        def call(using: str, **_: Any) -> None:
+            if using == router.db_for_write(model) and self.is_postgresql(connections[using]):
+                function(connections[using])
+
+        signals.post_migrate.connect(call, sender=model._meta.app_config, weak=False)
+
+
+class _PrimaryRouter:
+    """Sends the reads of a mapping to the primary database, because a replica may not have the change yet."""
+
+    def db_for_read(self, model: Any, **hints: Any) -> str | None:
+        return str(router.db_for_write(model, **hints)) if _is_mapping.get() else None
+
+
+@contextmanager
+def _read_from_primary() -> Iterator[None]:
+    # A test that overrides DATABASE_ROUTERS replaces the list.
+    if not any(isinstance(each, _PrimaryRouter) for each in router.routers):
+        router.routers = [_PrimaryRouter(), *router.routers]
+    with _is_mapping.set(True):
+        yield
+
+
+def _list_prefetches(handle: Any, kind: Kind) -> list[Any]:
+    """Return the lookups that load the children, and the single rows that they and the row refer to."""
+    lookups: list[Any] = []
+    for name in kind.children:
+        [relation] = django_relations.follow_path(kind, name)
+        children = relation.related_model._default_manager.using(handle.alias)
+        # Without a stable order, a new order of the children would count as a change.
+        ordering = children.query.order_by or relation.related_model._meta.ordering
+        lookups.append(Prefetch(name, children.order_by(*ordering, "pk")))
+    for path in kind.related:
+        names, relations = path.split("."), django_relations.follow_path(kind, path)
+        beyond_children = relations[1:] if names[0] in kind.children else relations
+        if all(each.many_to_one or each.one_to_one for each in beyond_children):
+            lookups.append("__".join(names))
+    return lookups
 
 
 def _select_rows(handle: Any, kind: Kind) -> Any:
@@ -129,5 +163,3 @@ def _validate_model(kind: Kind) -> None:
         raise InvalidRequestError(field, "its model is abstract", "Name a concrete model")
     if len(getattr(options, "pk_fields", ())) > 1:
         raise InvalidRequestError(field, "its model has a composite primary key", "Sync a model with one key column")
-    for name in kind.children:
-        find_child_relation(kind, name)

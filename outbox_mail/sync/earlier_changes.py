@@ -21,8 +21,9 @@ from outbox_mail.sync.store import Store
 
 _DISABLE_JIT_SQL: Final = "SELECT set_config('jit', 'off', true)"
 
-# One snapshot sees each event either as unfinished or as arrived. The conditions of "changes" and each ORDER BY are
-# those of the index outbox_event_deliveries_sync, and each OFFSET 0 makes a cheap condition run before a costly one.
+# One snapshot sees each change as undrained, unfinished or arrived. A delivery's created_at is that of its change.
+# The conditions of "changes" and each ORDER BY are those of the index outbox_event_deliveries_sync, and each OFFSET 0
+# makes a cheap condition run before a costly one.
 # An event that waits for another row, or that its own attempt has postponed, does not count. It may be waiting for a
 # dead letter, or for the rejected row itself.
 _JUDGE_SQL: Final = f"""
@@ -45,6 +46,11 @@ _JUDGE_SQL: Final = f"""
             ORDER BY c.sent_at DESC LIMIT 1) last
     )
     SELECT CAST(extract(epoch FROM arrived_at) AS float8), EXISTS (
+        SELECT FROM (VALUES (false), (true)) AS lanes (is_bulk) CROSS JOIN LATERAL (
+            SELECT FROM outbox_sync_changes
+            WHERE destination = %(destination)s AND is_bulk = lanes.is_bulk AND due_at <= (SELECT created_at FROM own)
+            ORDER BY due_at LIMIT 1) undrained
+    ) OR EXISTS (
         SELECT FROM kinds CROSS JOIN LATERAL (
             SELECT c.*, (
                 SELECT r.sync_state FROM outbox_event_remote_ids r

@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Iterable, Sequence
+from datetime import datetime
 from itertools import batched
 from typing import Any, Final, NamedTuple
 
@@ -12,24 +13,17 @@ from outbox_mail.events.request import MAX_ENTITY_LENGTHS, MAX_RELATED_ENTITIES,
 from outbox_mail.outbox.db.application_database import find_sqlstate
 from outbox_mail.outbox.own_names import Shared
 from outbox_mail.outbox.write.current_account import NO_ACCOUNT
-from outbox_mail.outbox.write.drivers import Statement, make_statement_runner
 from outbox_mail.outbox.write.options import validate_entity
 from outbox_mail.sync.notes import Note, Reason
 from outbox_mail.sync.rows import Key, Row
 from outbox_mail.sync.source import Source
+from outbox_mail.sync.store import Store
+from outbox_mail.sync.transaction_settings import CONFLICT_SQLSTATES, override_settings
 
 _log: Final = logging.getLogger("outbox_mail.sync")
 
 _GROUP_SIZE: Final = 100
-"""The events in one transaction. A save of one of their rows waits for it, which takes a few milliseconds."""
-
-# OFFSET 0 makes PostgreSQL read the setting before it changes it.
-_REPLACE_LOCK_TIMEOUT_SQL: Final = """
-    SELECT previous, set_config('lock_timeout', %(timeout)s, true)
-    FROM (SELECT current_setting('lock_timeout') AS previous OFFSET 0) setting"""
-
-_CONFLICT_SQLSTATES: Final = frozenset({"55P03", "57014", "40001"})
-"""A lock timeout, which PostgreSQL may also report as a cancellation, and a conflict under REPEATABLE READ."""
+"""The events in one transaction. A call of ``link()`` for one of their rows waits for it."""
 
 
 class SyncEvent(NamedTuple):
@@ -39,6 +33,8 @@ class SyncEvent(NamedTuple):
     note: Note
     required_keys: Sequence[Key] = ()
     """The rows that the destination must have first."""
+    occurred_at: datetime | None = None
+    """The start of the transaction that changed the row, which orders the changes. By default, it is this one's."""
 
 
 def build_event(source: Source, row: Row, reason: Reason, names: Iterable[str] = ()) -> SyncEvent:
@@ -52,10 +48,9 @@ def build_event(source: Source, row: Row, reason: Reason, names: Iterable[str] =
 def emit_events(source: Source, handle: Any, events: Iterable[SyncEvent], priority: Priority | None = None) -> int:
     """Emit events in the transaction of ``handle``, and return their number. By default, each kind has its priority."""
     requests: list[EventRequest] = []
-    for key, note, required_keys in events:
+    for key, note, required_keys, occurred_at in events:
         if not is_valid_entity(key):
-            # The application's save must not fail because of its data.
-            _log.error("sync_key_invalid", extra={"destination": source.destination, "kind": key.kind})
+            log_invalid_key(source, key)
             continue
         type_ = source.get_event_type(key.kind)
         requires: list[Entity] = [
@@ -70,6 +65,7 @@ def emit_events(source: Source, handle: Any, events: Iterable[SyncEvent], priori
                 "entity": (key.kind, key.reference),
                 "requires": requires[:MAX_RELATED_ENTITIES],
                 "replaces": [type_],
+                "occurred_at": occurred_at,
                 "priority": source.kinds[key.kind].priority if priority is None else priority,
                 "account": key.account or NO_ACCOUNT,
             }
@@ -84,7 +80,7 @@ def emit_separately(source: Source, events: Iterable[SyncEvent], priority: Prior
     count = 0
     for event in events:
         with source.orm.begin() as handle:
-            count += emit_events(source, handle, [event], priority)
+            count += _emit_with_entries(source, handle, [event], priority)
     return count
 
 
@@ -93,25 +89,26 @@ def emit_in_groups(source: Source, events: Iterable[SyncEvent], priority: Priori
     count = 0
     for group in batched(events, _GROUP_SIZE, strict=False):
         try:
-            with source.orm.begin() as handle:
-                emitted = _emit_without_waiting(source, handle, group, priority)
+            # SKIP LOCKED cannot skip an entity that another transaction is inserting, and INSERT has no NOWAIT.
+            with source.orm.begin() as handle, override_settings(handle, lock_timeout="1ms"):
+                emitted = _emit_with_entries(source, handle, group, priority)
         except Exception as error:
-            if find_sqlstate(error) not in _CONFLICT_SQLSTATES:
+            if find_sqlstate(error) not in CONFLICT_SQLSTATES:
                 raise
             emitted = emit_separately(source, group, priority)
         count += emitted
     return count
 
 
-def _emit_without_waiting(source: Source, handle: Any, events: Iterable[SyncEvent], priority: Priority | None) -> int:
-    """Emit events, or raise the database's error if another transaction has locked one of their entities."""
-    run = make_statement_runner(handle)
-    # SKIP LOCKED cannot skip an entity that another transaction is inserting, and INSERT has no NOWAIT.
-    [(previous, _)] = run(Statement(_REPLACE_LOCK_TIMEOUT_SQL, {"timeout": "1ms"}))
-    count = emit_events(source, handle, events, priority)
-    # The commit must be able to wait for NOTIFY's lock, and an enclosing transaction must keep its own timeout.
-    run(Statement(_REPLACE_LOCK_TIMEOUT_SQL, {"timeout": previous}))
-    return count
+def _emit_with_entries(source: Source, handle: Any, events: Sequence[SyncEvent], priority: Priority | None) -> int:
+    """Emit events for rows that may have no entry. The drain ignores the deletion of such a row."""
+    Store(handle, source.destination).create([each.key for each in events if is_valid_entity(each.key)])
+    return emit_events(source, handle, events, priority)
+
+
+def log_invalid_key(source: Source, key: Key) -> None:
+    """Log that a row gets no event, because no event can name it."""
+    _log.error("sync_key_invalid", extra={"destination": source.destination, "kind": key.kind})
 
 
 def is_valid_entity(key: Key) -> bool:

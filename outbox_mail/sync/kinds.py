@@ -31,8 +31,8 @@ class OnCreate:
 class Kind:
     """A model whose rows are synced.
 
-    Its functions receive a model instance that was just read from the database. They run in the application and in
-    workers, so they must only read, and must not depend on the time, the language or the request.
+    Its functions receive a model instance that was just read from the database. They run in workers and in the
+    application, so they must only read, and must not depend on the time, the language or the request.
     """
 
     name: str
@@ -43,7 +43,9 @@ class Kind:
     """Returns the API's fields for a row. Decimals, dates, times and UUIDs become strings."""
     _: KW_ONLY
     children: Collection[str] = ()
-    """The one-to-many or one-to-one relationships that are part of a row, such as ``["lines"]``."""
+    """The relationships whose rows are part of a row, such as ``["lines", "tags"]``. They have a stable order."""
+    related: Collection[str] = ()
+    """The other relationships that the functions read, such as ``["brand", "lines.product"]``."""
     when: Callable[[Any], bool] | None = None
     """Returns whether to create a record for a row. A record that exists is kept up to date regardless."""
     volatile: Collection[str] = ()

@@ -23,7 +23,7 @@ def apply_notes(state: SyncState, emitted: Sequence[EmittedNote]) -> SyncState:
     for (_, reason), group in groupby(new, key=lambda each: (each.transaction, each.note.reason)):
         events = list(group)
         digests = {name: digest for each in events for name, digest in each.note.digests.items()}
-        state, last = apply_note(state, Note(reason, digests=digests, is_update=events[0].note.is_update)), events[-1]
+        state, last = apply_note(state, Note(reason, digests=digests)), events[-1]
         fingerprint = last.note.fingerprint or state.notes.fingerprint
         state = replace(state, notes=replace(state.notes, sequence=last.sequence, fingerprint=fingerprint))
         if last.is_dismissed:
@@ -76,6 +76,11 @@ def assume_baseline(state: SyncState, row: Row) -> SyncState:
     return replace(state, record=replace(record, digests={**assumed, **record.digests}, has_baseline=True))
 
 
+def lacks_baseline(state: SyncState) -> bool:
+    """Return whether the row has a record that the sync has never written or compared."""
+    return bool(state.record.id) and not state.record.has_baseline
+
+
 def mark_unwritten(record: RecordState, names: Iterable[str]) -> RecordState:
     """Return the record's state in which these fields are to be written."""
     return replace(record, digests={**record.digests, **dict.fromkeys(names)})
@@ -113,7 +118,7 @@ def _follow_first_digests(record: RecordState, note: Note) -> RecordState:
     first = record.first_digests
     if note.reason is Reason.RECEIVED:
         return replace(record, first_digests={**first, **note.digests})
-    changed = [name for name, digest in note.digests.items() if note.is_update or first.get(name, digest) != digest]
+    changed = [name for name, digest in note.digests.items() if first.get(name, digest) != digest]
     return replace(record, first_digests={**first, **note.digests, **dict.fromkeys(changed)})
 
 

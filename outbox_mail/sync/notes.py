@@ -1,7 +1,7 @@
 """The data of a sync's events, which says what happened to a row.
 
-A save only appends an event, so it locks nothing that workers need. The worker then reads all of the row's notes that
-it has not seen, including those of replaced events. A note holds digests, and never a value.
+A worker reads all of the row's notes that it has not seen, including those of replaced events.
+A note holds digests, and never a value.
 """
 
 from collections.abc import Mapping
@@ -38,20 +38,17 @@ class Note:
     """The fingerprint of the row when the event was emitted, if it was read."""
     digests: Mapping[str, str] = field(default_factory=dict)
     """The new digest of each field that was saved or received. A scan's note has every field."""
-    is_update: bool = False
-    """Whether the row had other values in these fields before."""
 
     def to_data(self) -> dict[str, Any]:
         """Return the note as an event's data. The reason is a key, because errors mask the words of data's values."""
-        data = {self.reason.value: dict(self.digests), "fingerprint": self.fingerprint}
-        return {**data, "is_update": True} if self.is_update else data
+        return {self.reason.value: dict(self.digests), "fingerprint": self.fingerprint}
 
     @classmethod
     def from_data(cls, data: Mapping[str, Any] | None) -> Note:
         """Return the note in an event's data. Erased data, or a reason of a later release, reads as ``BEHIND``."""
         for reason in Reason:
             if data and reason in data:
-                return cls(reason, data.get("fingerprint"), data[reason], data.get("is_update", False))
+                return cls(reason, data.get("fingerprint"), data[reason])
         return cls(Reason.BEHIND)
 
 

@@ -1,37 +1,17 @@
-"""The interface through which a sync reads and watches an ORM's models."""
+"""The interface through which a sync reads an ORM's models."""
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from outbox_mail.sync.kinds import Kind
-from outbox_mail.sync.rows import Key, Row
+from outbox_mail.sync.rows import Row
+from outbox_mail.sync.tables import Column, Relationship, Table
 
+AppContext = Callable[[], AbstractContextManager[Any]]
+"""Returns a context in which the application's code can run."""
 InstanceMapper = Callable[[str, Any], Row]
 """Maps a reference and its model instance to a row. It raises no exception, but returns it in the row."""
-
-
-class Save(NamedTuple):
-    """A row as the application's transaction saw it before and after a write."""
-
-    before: Row | None
-    """None if the row is new, or was not read."""
-    after: Row
-    is_deletion: bool = False
-    """Whether the transaction has deleted the row. Otherwise a row that does not exist is merely not visible."""
-
-
-class SaveListener(Protocol):
-    """What a watcher needs from its sync."""
-
-    def load(self, handle: Any, kind: Kind, ids: Collection[Any], *, lock: bool = False) -> dict[str, Row]:
-        """Return the rows that exist, by reference."""
-
-    def find_key(self, kind: Kind, reference: str, instance: Any) -> Key:
-        """Return the key of a model instance that can no longer be loaded."""
-
-    def report(self, handle: Any, saves: Sequence[Save]) -> None:
-        """Emit the events for the saves."""
 
 
 class Orm(Protocol):
@@ -58,11 +38,17 @@ class Orm(Protocol):
     def load(self, handle: Any, kind: Kind, ids: Collection[Any], mapper: InstanceMapper, *, lock: bool) -> list[Row]:
         """Read and map the rows that exist. A query that fails in the mapping leaves the transaction usable."""
 
-    def mark_as_receiving(self, handle: Any) -> AbstractContextManager[None]:
-        """Make ``is_receiving()`` true within a block, without any I/O."""
+    def list_keys(self, kind: Kind) -> list[Column]:
+        """Return the key of the model's table, followed by those of the other tables that hold its fields."""
 
-    def is_receiving(self, handle: Any) -> bool:
-        """Return whether the handle's changes come from the destination."""
+    def shares_table(self, kind: Kind) -> bool:
+        """Return whether the model's table also has the rows of other models."""
+
+    def list_relationships(self, kind: Kind, path: str) -> list[Relationship]:
+        """Return the steps of a path, such as ``"lines.product"``. Raises ``InvalidRequestError`` if it is invalid."""
+
+    def translate_table(self, handle: Any, table: Table) -> Table:
+        """Return the table that the handle's queries name in place of a model's."""
 
     def join_transaction(self, handle: Any) -> AbstractContextManager[None]:
         """Make the writes of a block atomic, if the handle would otherwise commit each of them."""
@@ -70,5 +56,5 @@ class Orm(Protocol):
     async def run_sync[Result](self, handle: Any, function: Callable[[Any], Result]) -> Result:
         """Call a function with the synchronous form of an asynchronous handle."""
 
-    def watch(self, listener: SaveListener, sessions: Any) -> None:
-        """Report every save to the listener. Watching the same sessions again has no effect."""
+    def call_after_migrations(self, function: Callable[[Any], None]) -> None:
+        """Call a function with a PostgreSQL handle whenever the ORM has created or migrated the tables."""

@@ -29,7 +29,8 @@ def check_row(source: Source, key: Key, snapshot: Snapshot) -> None:
         raise build_rejection(
             "sync_row_not_found",
             f"The worker cannot find {key}, and no transaction has reported its deletion, so its record is kept. "
-            "If the row was deleted, call deleted() for it. Otherwise, check which rows the workers can read",
+            "If the row was truncated, or deleted without its triggers, remove the record and discard this event. "
+            "Otherwise, check which rows the workers can read",
         )
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from outbox_mail.constants import Priority
+from outbox_mail.sync import changes
 from outbox_mail.sync.emission import build_event, emit_in_groups, is_valid_entity
 from outbox_mail.sync.noted_changes import is_behind, is_given_up
 from outbox_mail.sync.notes import Reason
@@ -70,7 +71,10 @@ class Scan:
             for page in pages:
                 rows = [row for row in page if self._pages.has_account(row.key.account)]
                 with source.orm.begin() as handle:
-                    selection = select(Store(handle, source.destination), rows)
+                    store = Store(handle, source.destination)
+                    if rows and source.account_setting and (account := source.get_change_account(rows[0].key)):
+                        changes.assign_account(store, rows[0].key.kind, [row.key.reference for row in rows], account)
+                    selection = select(store, rows)
                 # The digests tell a later change from the values that a matched record is to keep.
                 events = [build_event(source, row, reason, row.digests) for row in selection.rows]
                 emitted = emit_in_groups(source, events, priority)

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.sync.emission import is_valid_entity
-from outbox_mail.sync.noted_changes import apply_notes, is_behind, is_given_up
+from outbox_mail.sync.noted_changes import apply_notes, is_behind, is_given_up, lacks_baseline
 from outbox_mail.sync.rows import Row
 from outbox_mail.sync.state import SyncState
 from outbox_mail.sync.store import Store, is_dead_letter, is_dismissed, is_on_its_way
@@ -51,4 +51,4 @@ def may_be_behind(state: SyncState, row: Row) -> bool:
     """Return whether ``catch_up()`` must look at a row's notes, given its stored state."""
     if not row.exists and not (state.record.id or state.attempt.creation_ends_at):
         return False
-    return is_behind(state, row) or bool(state.record.id and not state.record.has_baseline)
+    return is_behind(state, row) or lacks_baseline(state)

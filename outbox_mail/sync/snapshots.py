@@ -3,8 +3,10 @@
 from collections.abc import Collection
 from typing import NamedTuple
 
-from outbox_mail.sync.noted_changes import apply_notes, assume_baseline
-from outbox_mail.sync.notes import Reason
+from outbox_mail.sync import changes
+from outbox_mail.sync.changes import ChangeType
+from outbox_mail.sync.noted_changes import apply_note, apply_notes, assume_baseline, lacks_baseline
+from outbox_mail.sync.notes import Note, Reason
 from outbox_mail.sync.rows import Key, Row
 from outbox_mail.sync.source import Source
 from outbox_mail.sync.state import SyncState
@@ -20,21 +22,37 @@ class Snapshot(NamedTuple):
 
 
 def lock_snapshots(source: Source, store: Store, keys: Collection[Key]) -> dict[Key, Snapshot]:
-    """Lock the rows' entries, and return their snapshots. Leave out a row that changed while it was being read.
+    """Lock the rows' entries, and return snapshots whose states also reflect the changes that await the drain."""
+    snapshots = lock_noted_rows(source, store, keys)
+    # Any other change shows in the row itself.
+    doubtful = [key for key, (row, state, _) in snapshots.items() if not row.exists or lacks_baseline(state)]
+    pending = changes.read_pending(store, {key: source.get_change_account(key) for key in doubtful})
+    return {
+        key: Snapshot(row, apply_changes(state, row, {each.type for each in pending[key]}), entry)
+        for key, (row, state, entry) in snapshots.items()
+    }
 
-    The rows themselves are not locked, because a worker must not wait for the application. A row and its note are
-    committed together, so reading the notes before and after the row shows whether the two belong together. A newer
-    row is harmless after an ordinary save. After a received change or a deletion, it would be misread.
+
+def lock_noted_rows(source: Source, store: Store, keys: Collection[Key]) -> dict[Key, Snapshot]:
+    """Lock the rows' entries, and return their snapshots. Leave out a row that got a note while it was being read.
+
+    The rows themselves are not locked, because a worker must not wait for the application. A received change and its
+    note are committed together, so reading the notes before and after the row shows whether the two belong together.
     """
     entries = store.lock(keys, create=True)
     notes = store.read_notes({key: entry.state.notes.sequence for key, entry in entries.items()})
     states = {key: apply_notes(entry.state, notes[key]) for key, entry in entries.items()}
     rows = source.load_keys(store.handle, entries)
     later_notes = store.read_notes({key: state.notes.sequence + 1 for key, state in states.items()})
-    snapshots = {}
-    for key, state in states.items():
-        reasons = {each.note.reason for each in later_notes[key]}
-        # A baseline must not absorb a save whose note it has not seen.
-        if not reasons or (reasons == {Reason.SAVED} and (state.record.has_baseline or not state.record.id)):
-            snapshots[key] = Snapshot(rows[key], assume_baseline(state, rows[key]), entries[key])
-    return snapshots
+    return {key: Snapshot(rows[key], state, entries[key]) for key, state in states.items() if not later_notes[key]}
+
+
+def apply_changes(state: SyncState, row: Row, types: Collection[str]) -> SyncState:
+    """Return the state of a row that has changes of these types, with a baseline if it has a record."""
+    if not row.exists:
+        is_new_deletion = ChangeType.DELETED in types and not state.notes.is_deleted
+        return apply_note(state, Note(Reason.DELETED)) if is_new_deletion else state
+    if lacks_baseline(state) and any(each != ChangeType.COMPARED for each in types):
+        # Nothing shows which fields have changed, and a baseline must not absorb them.
+        state = apply_note(state, Note(Reason.SAVED, digests=row.digests))
+    return assume_baseline(state, row)

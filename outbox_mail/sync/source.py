@@ -1,17 +1,22 @@
 """Reads a sync's rows from the application's database, and decides which account each belongs to."""
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from typing import Any
+from functools import cached_property
+from typing import Any, Final
 
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.outbox.own_names import validate_account
 from outbox_mail.outbox.write.current_account import NO_ACCOUNT, resolve_account
 from outbox_mail.sync.kinds import Kind, Ref
-from outbox_mail.sync.orm import Orm
+from outbox_mail.sync.orm import AppContext, Orm
 from outbox_mail.sync.rows import Key, Row, build_failed_row, map_instance
+from outbox_mail.sync.watches import Watch, list_watches
+
+BY_SCHEMA: Final = "schema"
+"""The source of the account if each account has a schema, whose name is its id."""
 
 AccountContext = Callable[[str], AbstractContextManager[Any]]
 
@@ -24,6 +29,13 @@ class Source:
     kinds: Mapping[str, Kind]
     orm: Orm
     account_context: AccountContext | None
+    account_setting: str | None = None
+    app_context: AppContext = nullcontext
+
+    @cached_property
+    def watches(self) -> list[Watch]:
+        """The columns that the triggers copy."""
+        return [each for kind in self.kinds.values() for each in list_watches(self.orm, kind)]
 
     def get_kind(self, name: str) -> Kind:
         """Return the kind with this name. Raises ``InvalidRequestError`` if there is none."""
@@ -36,9 +48,25 @@ class Source:
         """Return the type of a kind's events."""
         return f"sync.{self.destination}.{kind_name}"
 
-    def enter_account(self, account: str | None) -> AbstractContextManager[Any]:
-        """Return a context in which the account's rows are visible."""
-        return self.account_context(account) if account and self.account_context else nullcontext()
+    @contextmanager
+    def enter_account(self, account: str | None) -> Iterator[None]:
+        """Enter the application's context, and one in which the account's rows are visible."""
+        with self.app_context(), self.account_context(account) if account and self.account_context else nullcontext():
+            yield
+
+    def get_account_source(self, kind: Kind) -> str:
+        """Return where a trigger finds the account to enter: ``BY_SCHEMA``, a setting's name, or an empty string."""
+        if not self.account_context or kind.account is NO_ACCOUNT:
+            return ""
+        return self.account_setting or BY_SCHEMA
+
+    def get_change_account(self, key: Key) -> str:
+        """Return the account under which the triggers record a row's changes."""
+        return (key.account or "") if self.get_account_source(self.kinds[key.kind]) else ""
+
+    def find_reference(self, kind: Kind, value: str) -> str | None:
+        """Return the reference of the row whose key the database writes like this, or None if no row can have it."""
+        return next(map(str, self._parse_valid_ids(kind, [value])), None)
 
     def find_default_account(self, kind: Kind) -> str | None:
         """Return the account of the kind's rows in the caller's context, unless the kind says otherwise."""
@@ -73,9 +101,9 @@ class Source:
         def map_safely(reference: str, instance: Any) -> Row:
             key = Key(kind.name, reference, default_account)
             try:
-                key = find_key(kind, reference, instance, default_account)
+                key = _find_key(kind, reference, instance, default_account)
                 return map_instance(kind, key, instance, self.kinds)
-            except Exception as error:  # noqa: BLE001 - the row's event fails instead of the application's save
+            except Exception as error:  # noqa: BLE001 - the row's event fails instead of its whole page
                 return build_failed_row(key, error)
 
         parsed = self._parse_valid_ids(kind, ids)
@@ -111,7 +139,7 @@ class Source:
         return parsed
 
 
-def find_key(kind: Kind, reference: str, instance: Any, default_account: str | None) -> Key:
+def _find_key(kind: Kind, reference: str, instance: Any, default_account: str | None) -> Key:
     """Return the key of a model instance. An exception of the kind's ``account`` function propagates."""
     account = kind.account(instance) if callable(kind.account) else kind.account or default_account
     has_account = account is not None and account is not NO_ACCOUNT

@@ -8,17 +8,17 @@ from itertools import groupby
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import Column, Connection, Engine, TypeDecorator, inspect, select
-from sqlalchemy.orm import ONETOMANY, Mapper, Session, scoped_session, selectinload, sessionmaker
+from sqlalchemy import Column, Connection, Engine, TypeDecorator, event, inspect, select
+from sqlalchemy.orm import Mapper, Session, scoped_session, selectinload, sessionmaker
 from sqlalchemy.orm.attributes import set_committed_value
 from sqlalchemy.sql import visitors
 
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.outbox.write.sessions import get_session_connection
+from outbox_mail.sync import sqlalchemy_relations, tables
 from outbox_mail.sync.kinds import Kind
-from outbox_mail.sync.orm import InstanceMapper, SaveListener
+from outbox_mail.sync.orm import AppContext, InstanceMapper
 from outbox_mail.sync.rows import Row
-from outbox_mail.sync.sqlalchemy_watcher import SessionWatcher, get_key_attribute
 
 _IDS_PER_QUERY: Final = 5000
 _KEY_TYPES: Final = (int, str, UUID)
@@ -27,21 +27,20 @@ _KEY_TYPES: Final = (int, str, UUID)
 class SqlAlchemyOrm:
     """Loads rows through a session of its own, which sees the database and not the application's unsaved objects."""
 
-    def __init__(self, kinds: Sequence[Kind], sessions: Any) -> None:
+    def __init__(self, kinds: Sequence[Kind], sessions: Any, app_context: AppContext) -> None:
         if isinstance(sessions, scoped_session):
             sessions = sessions.session_factory
         if not isinstance(sessions, sessionmaker):
-            advice = "Pass a synchronous sessionmaker, because workers are threads. Pass an async one to watch()"
+            advice = "Pass a synchronous sessionmaker for the workers, even if your application's sessions are async"
             raise InvalidRequestError("sessions", f"is a {type(sessions).__name__}", advice)
-        self._kinds, self._sessions = kinds, sessions
+        self._kinds, self._sessions, self._app_context = kinds, sessions, app_context
         self._key_types = {kind.name: _validate_model(kind) for kind in kinds}
-        self._watched: list[Any] = []
 
     @contextmanager
     def begin(self) -> Iterator[Connection]:
         """Open a transaction on the primary database, and return its connection."""
         # A test may bind its sessions to a connection whose transaction is already open, and must outlive an exception.
-        with self._sessions(join_transaction_mode="create_savepoint") as session, session.begin():
+        with self._app_context(), self._sessions(join_transaction_mode="create_savepoint") as session, session.begin():
             if isinstance(session.bind, Engine) and session.bind.dialect.name == "postgresql":
                 # Each statement must see what was committed before it, whatever the engine's default is.
                 session.connection(execution_options={"isolation_level": "READ COMMITTED"})
@@ -50,7 +49,7 @@ class SqlAlchemyOrm:
     def flush(self, handle: Any) -> None:
         """Write a session's pending changes."""
         if _is_async(handle):
-            advice = "Await the async variant, such as achanged(), or use areceiving()"
+            advice = "Await the async variant, such as alink(), or use areceiving()"
             raise InvalidRequestError("handle", "is asynchronous", advice)
         if not isinstance(handle, Connection):
             _check_session(handle).flush()
@@ -79,13 +78,12 @@ class SqlAlchemyOrm:
     def load(self, handle: Any, kind: Kind, ids: Collection[Any], mapper: InstanceMapper, *, lock: bool) -> list[Row]:
         """Read and map the rows that exist. A query that fails in the mapping leaves the transaction usable."""
         connection, key, ordered_ids = _get_connection(handle), get_key_attribute(kind.model), sorted(ids)
-        query = select(kind.model).order_by(key)
-        query = query.options(*[selectinload(getattr(kind.model, name)) for name in kind.children])
+        query = select(kind.model).order_by(key).options(*_list_load_options(kind))
         if lock:
             query = query.with_for_update(key_share=True, of=key)
         rows = []
         for start in range(0, len(ordered_ids), _IDS_PER_QUERY):
-            with Session(connection, autoflush=False, join_transaction_mode="rollback_only") as session:
+            with _open_unfiltered_session(connection) as session:
                 page = query.where(key.in_(ordered_ids[start : start + _IDS_PER_QUERY]))
                 instances = session.scalars(page).unique().all()
                 for instance in instances:
@@ -95,19 +93,22 @@ class SqlAlchemyOrm:
                 )
         return rows
 
-    @contextmanager
-    def mark_as_receiving(self, handle: Any) -> Iterator[None]:
-        """Make ``is_receiving()`` true for this session within a block."""
-        info, was_receiving = handle.info, self.is_receiving(handle)
-        info[self] = True
-        try:
-            yield
-        finally:
-            info[self] = was_receiving
+    def list_keys(self, kind: Kind) -> list[tables.Column]:
+        """Return the key of the model's table, followed by those of the tables of its base classes and subclasses."""
+        return sqlalchemy_relations.list_keys(kind, inspect(kind.model))
 
-    def is_receiving(self, handle: Any) -> bool:
-        """Return whether the handle's changes come from the destination."""
-        return bool(handle.info.get(self))
+    def shares_table(self, kind: Kind) -> bool:
+        """Return whether the model inherits its table."""
+        return bool(inspect(kind.model).single)
+
+    def list_relationships(self, kind: Kind, path: str) -> list[tables.Relationship]:
+        """Return the steps of a path, such as ``"lines.product"``. Raises ``InvalidRequestError`` if it is invalid."""
+        return [sqlalchemy_relations.describe(kind, each) for each in sqlalchemy_relations.follow_path(kind, path)]
+
+    def translate_table(self, handle: Any, table: tables.Table) -> tables.Table:
+        """Return the table in the schema that the connection's ``schema_translate_map`` names."""
+        schemas = _get_connection(handle).get_execution_options().get("schema_translate_map") or {}
+        return table._replace(schema=schemas.get(table.schema, table.schema))
 
     def join_transaction(self, handle: Any) -> AbstractContextManager[None]:  # noqa: ARG002 - part of the interface
         """Do nothing, because a session is always in a transaction."""
@@ -122,12 +123,41 @@ class SqlAlchemyOrm:
         result: Result = await handle.run_sync(function)
         return result
 
-    def watch(self, listener: SaveListener, sessions: Any) -> None:
-        """Report each flush of the sessions to the listener."""
-        sessions = self._sessions if sessions is None else getattr(sessions, "session_factory", sessions)
-        if sessions not in self._watched:
-            SessionWatcher(self._kinds, listener).listen(sessions)
-            self._watched.append(sessions)
+    def call_after_migrations(self, function: Callable[[Any], None]) -> None:
+        """Call a function after ``create_all()``. Alembic does not create tables through the models' metadata."""
+
+        def call(_metadata: Any, connection: Any, **_: Any) -> None:
+            if isinstance(connection, Connection) and connection.dialect.name == "postgresql":
+                function(connection)
+
+        for metadata in {inspect(kind.model).local_table.metadata for kind in self._kinds}:
+            event.listen(metadata, "after_create", call)
+
+
+def get_key_attribute(model: Any) -> Any:
+    """Return the attribute of a model's primary key."""
+    mapper = inspect(model)
+    return getattr(model, mapper.get_property_by_column(mapper.primary_key[0]).key)
+
+
+def _list_load_options(kind: Kind) -> list[Any]:
+    """Return the options that load the children, and the single rows that they and the row refer to."""
+    options = [selectinload(getattr(kind.model, name)) for name in kind.children]
+    for path in kind.related:
+        first, *rest = sqlalchemy_relations.follow_path(kind, path)
+        if (first.key in kind.children or not first.uselist) and not any(each.uselist for each in rest):
+            option = selectinload(getattr(kind.model, first.key))
+            for each in rest:
+                option = option.selectinload(each.class_attribute)
+            options.append(option)
+    return options
+
+
+def _open_unfiltered_session(connection: Connection) -> Session:
+    session = Session(connection, autoflush=False, join_transaction_mode="rollback_only")
+    # A listener on the Session class, such as one that hides soft-deleted rows, would make a row look missing.
+    session.dispatch.do_orm_execute = ()  # type: ignore[attr-defined]
+    return session
 
 
 def _validate_model(kind: Kind) -> type:
@@ -139,22 +169,12 @@ def _validate_model(kind: Kind) -> type:
     if len(mapper.primary_key) != 1:
         raise InvalidRequestError(field, "its model has a composite primary key", "Sync a model with one key column")
     for name in kind.children:
-        relationship = mapper.relationships.get(name)
-        if relationship is None:
-            raise InvalidRequestError(field, f"its model has no relationship {name!r}", "Correct children")
-        if relationship.direction is not ONETOMANY or not _refers_to_primary_key(mapper, relationship):
-            advice = "For many-to-many, name the relationship to the association's model"
-            raise InvalidRequestError(field, f"the rows of {name} have no foreign key to its primary key", advice)
+        [relationship] = sqlalchemy_relations.follow_path(kind, name)
         if relationship.collection_class is set:
             raise InvalidRequestError(field, f"{name} is a set, which has no order", "Make the relationship a list")
         if relationship.lazy in {"dynamic", "write_only"}:
             raise InvalidRequestError(field, f"{name} cannot be loaded", f"Remove lazy={relationship.lazy!r}")
     return _find_key_type(field, mapper.primary_key[0].type)
-
-
-def _refers_to_primary_key(mapper: Mapper[Any], relationship: Any) -> bool:
-    properties = [mapper.get_property_by_column(local) for local, _ in relationship.local_remote_pairs]
-    return properties == [mapper.get_property_by_column(mapper.primary_key[0])]
 
 
 def _find_key_type(field: str, column_type: Any) -> type:

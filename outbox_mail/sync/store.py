@@ -72,6 +72,12 @@ _LIST_KNOWN_SQL: Final = """
         SELECT FROM outbox_event_remote_ids r
         WHERE r.entity_type = wanted.type AND r.entity_id = wanted.id AND r.destination = %(destination)s OFFSET 0)"""
 
+# The comparison of the concatenation keeps the planner to the index outbox_event_remote_ids_owned.
+_LIST_OWNED_SQL: Final = """
+    SELECT entity_id FROM outbox_event_remote_ids
+    WHERE strpos(entity_id, chr(31)) > 0 AND split_part(entity_id, chr(31), 2) = ANY (CAST(%(references)s AS text[]))
+        AND (destination || ' ' || entity_type) = %(destination)s || ' ' || %(kind)s"""
+
 _LIST_LINKING_SQL: Final = """
     SELECT entity_type, entity_id FROM outbox_event_remote_ids
     WHERE sync_state -> 'links' IS NOT NULL AND sync_state -> 'links' ?| CAST(%(links)s AS text[])
@@ -93,6 +99,8 @@ _LIST_SYNCED_SQL: Final = """
 _TRY_ACCOUNT_LOCK_SQL: Final = f"""
     SELECT pg_try_advisory_xact_lock_shared(hashtextextended(%(name)s, {AdvisoryLock.REMOTE_IDS}))"""
 _FORGOTTEN_AT_SQL: Final = f"SELECT {build_forgotten_at_sql('CAST(%(account)s AS text)', '%(destination)s')}"
+
+_READ_NO_CHANGE_SQL: Final = "SELECT id FROM outbox_sync_changes LIMIT 0"
 
 _LAST_SEQUENCE_SQL: Final = (
     "SELECT last_seq FROM outbox_event_entities WHERE entity_type = %(type)s AND entity_id = %(id)s"
@@ -124,6 +132,7 @@ class Store:
         key = Key("", "", None)
         self.lock([key])
         self.read_notes({key: 0})
+        self.query(_READ_NO_CHANGE_SQL)
 
     def lock_account(self, account: str, forgotten_at: str | None) -> bool:
         """Keep the account's ids from being forgotten until the transaction ends.
@@ -140,15 +149,20 @@ class Store:
 
     def lock(self, keys: Collection[Key], *, create: bool = False) -> dict[Key, Entry]:
         """Lock and return the entries that exist. With ``create``, insert the others first."""
-        if create and keys:
-            self._execute(_INSERT_SQL, keys=_encode_keys(keys))
+        if create:
+            self.create(keys)
         return self._read(keys, lock="FOR NO KEY UPDATE")
+
+    def create(self, keys: Collection[Key]) -> None:
+        """Insert the entries that do not exist."""
+        if keys:
+            self.execute(_INSERT_SQL, keys=_encode_keys(keys))
 
     def save(self, states: Mapping[Key, SyncState]) -> None:
         """Store the states of entries that this transaction has locked."""
         if states:
             values = [{"type": key.kind, "id": key.entity_id, "state": each.to_json()} for key, each in states.items()]
-            self._execute(_SAVE_SQL, states=json.dumps(values))
+            self.execute(_SAVE_SQL, states=json.dumps(values))
 
     def read_notes(self, first_sequences: Mapping[Key, int]) -> defaultdict[Key, list[EmittedNote]]:
         """Return each row's notes in order, from the given event number on."""
@@ -186,7 +200,13 @@ class Store:
 
     def list_known(self, keys: Collection[Key]) -> list[Key]:
         """Return the rows that have an entry, and so may have a record."""
-        return [Key.from_entity(*each) for each in self.query(_LIST_KNOWN_SQL, keys=_encode_keys(keys))]
+        found = self.query(_LIST_KNOWN_SQL, keys=_encode_keys(keys)) if keys else ()
+        return [Key.from_entity(*each) for each in found]
+
+    def list_owned(self, kind: str, references: Collection[str]) -> list[Key]:
+        """Return the rows with these references that have an entry, whichever account they belong to."""
+        found = self.query(_LIST_OWNED_SQL, kind=kind, references=encode_array(list(references)))
+        return [Key.from_entity(kind, entity_id) for (entity_id,) in found]
 
     def list_linking(self, keys: Iterable[Key]) -> list[Key]:
         """Return the rows that linked to one of these at an attempt that has not succeeded."""
@@ -267,7 +287,8 @@ class Store:
         """Run a query that may also name the parameter ``destination``."""
         return self._run(Statement(sql, {"destination": self.destination, **parameters}))
 
-    def _execute(self, sql: str, **parameters: str) -> None:
+    def execute(self, sql: str, **parameters: str) -> None:
+        """Run a statement without a result, which may also name the parameter ``destination``."""
         self._run(Statement(sql, {"destination": self.destination, **parameters}, returns_rows=False))
 
 

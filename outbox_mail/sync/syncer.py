@@ -1,8 +1,9 @@
 """The ``Sync`` class, through which the application and the workers use a sync."""
 
 import inspect
+import re
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 from typing import Any, Final
 from uuid import UUID
 
@@ -13,10 +14,11 @@ from outbox_mail.events.request import build_event_row
 from outbox_mail.outbox.own_names import Account
 from outbox_mail.outbox.write.current_account import NO_ACCOUNT, NoAccount
 from outbox_mail.sync.api import Api, defines_method
+from outbox_mail.sync.capture.installation import install_triggers, is_migrated, restore_triggers
 from outbox_mail.sync.kinds import Kind
-from outbox_mail.sync.orm import Orm
+from outbox_mail.sync.orm import AppContext, Orm
 from outbox_mail.sync.preview.result import Preview
-from outbox_mail.sync.saves import SaveReporter
+from outbox_mail.sync.row_calls import RowCalls
 from outbox_mail.sync.scan import Scan, SyncCounts
 from outbox_mail.sync.source import Source
 lazy from outbox_mail.events.destinations.api.event import ApiEvent
@@ -44,6 +46,10 @@ class Sync:
             ``repair()`` and ``preview()`` read the rows through it. Omit it for Django models.
         account_context: A function that takes an account's id, and returns a context manager in which that account's
             rows are visible, such as ``schema_context`` of django-tenants. Workers enter it for each event.
+        account_setting: With ``account_context`` and row-level security, the PostgreSQL setting that holds the
+            account's id, such as ``"app.tenant"``. Without it, an account's id is the name of its schema.
+        app_context: A function that returns a context manager in which your sessions and functions work, such as
+            Flask's ``app.app_context``.
 
     Raises:
         InvalidRequestError: An argument is invalid, or a model is not supported.
@@ -57,106 +63,80 @@ class Sync:
         *,
         sessions: Any = None,
         account_context: Callable[[str], AbstractContextManager[Any]] | None = None,
+        account_setting: str | None = None,
+        app_context: Callable[[], AbstractContextManager[Any]] | None = None,
     ) -> None:
         _validate_api(api)
         _validate_kinds(destination, kinds)
         _validate_batch_sizes(api, kinds)
-        if account_context is not None and not callable(account_context):
-            raise InvalidRequestError("account_context", "must be a function", "Pass it without calling it")
+        _validate_contexts(account_context, account_setting, app_context)
+        app_context = app_context or nullcontext
         self.api = api
-        self.source = Source(
-            destination, {kind.name: kind for kind in kinds}, _open_orm(kinds, sessions), account_context
-        )
-        self._reporter = SaveReporter(self.source)
+        by_name, orm = {kind.name: kind for kind in kinds}, _open_orm(kinds, sessions, app_context)
+        self.source = Source(destination, by_name, orm, account_context, account_setting, app_context)
+        # An invalid relationship must not first show in a worker.
+        _ = self.source.watches
+        self._calls, self._is_watching = RowCalls(self.source), False
 
     def __call__(self, event: ApiEvent, client: httpx2.Client) -> object:
         """Bring the record of the event's row in step. Workers call this, and need its result unchanged."""
         return deliver_event(self.source, self.api, event, client)
 
-    def watch(self, sessions: Any = None) -> None:
-        """Emit an event whenever the ORM saves a change to a row's mapped fields, in the same transaction.
+    def watch(self) -> None:
+        """Install the triggers after Django's ``migrate`` and SQLAlchemy's ``create_all()``.
 
-        Call it when the application starts. In Django, do so in ``AppConfig.ready()``.
-
-        Args:
-            sessions: The SQLAlchemy ``sessionmaker``, ``async_sessionmaker`` or scoped session to watch. By default, it
-                is that of the ``Sync``. Call the method once for each.
+        Call it when the application starts. In Django, do so in ``AppConfig.ready()``. It makes no query.
         """
-        self.source.orm.watch(self._reporter, sessions)
+        if not self._is_watching:
+            self.source.orm.call_after_migrations(self._install_if_migrated)
+            self._is_watching = True
 
-    def changed(self, handle: Any, kind: str, ids: Iterable[Any]) -> None:
-        """Emit the events for rows that a bulk statement or raw SQL has inserted or updated, in the same transaction.
+    def install(self, handle: Any) -> None:
+        """Create the triggers that the kinds need, and drop those that they no longer need. Commit right after it.
+
+        Call it after your Alembic migrations. If a table lacked its triggers, and its kind has been synced, workers
+        then compare all of the kind's rows. Workers, ``catch_up()`` and ``run_sync()`` also create missing triggers,
+        if the application's role may.
 
         Args:
-            handle: The SQLAlchemy session or connection, or the Django connection, that ran the statement.
-            kind: The name of the rows' ``Kind``. If you have changed children, name their parents.
-            ids: The primary keys of the rows.
+            handle: A SQLAlchemy session or connection, or a Django connection, whose role owns the tables.
 
         Raises:
-            InvalidRequestError: One of the rows does not exist. Nothing is emitted.
+            ConfigurationError: A table stayed locked for 2 seconds, or cannot be watched. Nothing is changed.
         """
-        self._reporter.report_changed(handle, self.source.get_kind(kind), ids)
-
-    async def achanged(self, handle: Any, kind: str, ids: Iterable[Any]) -> None:
-        """Like ``changed()``, but for an asynchronous session or an async Django view."""
-        await self.source.orm.run_sync(handle, lambda each: self.changed(each, kind, ids))
-
-    def deleted(
-        self,
-        handle: Any,
-        kind: str,
-        ids: Iterable[Any],
-        *,
-        account: Account | NoAccount | str | int | UUID | None = None,
-    ) -> None:
-        """Emit the events for rows that a bulk statement, raw SQL or the database's cascade deletes.
-
-        Call it in the transaction of the statement, before or after it. A row that still exists keeps its record.
-
-        Args:
-            handle: As in ``changed()``.
-            kind: The name of the rows' ``Kind``.
-            ids: The primary keys of the rows.
-            account: The account of those rows that are already gone. It is required if the kind has an ``account``
-                function.
-        """
-        self._reporter.report_deleted(handle, self.source.get_kind(kind), ids, account)
-
-    async def adeleted(
-        self,
-        handle: Any,
-        kind: str,
-        ids: Iterable[Any],
-        *,
-        account: Account | NoAccount | str | int | UUID | None = None,
-    ) -> None:
-        """Like ``deleted()``, but for an asynchronous session or an async Django view."""
-        await self.source.orm.run_sync(handle, lambda each: self.deleted(each, kind, ids, account=account))
+        self.source.orm.flush(handle)
+        install_triggers(self.source, handle)
 
     @contextmanager
-    def receiving(self, handle: Any) -> Iterator[None]:
-        """Return a context in which to apply changes that came from the destination. They are not sent back to it.
+    def receiving(self, handle: Any, kind: str, id: Any) -> Iterator[None]:  # noqa: A002 - the usual name
+        """Lock a row, and return a context in which to apply the destination's changes to it. They are not sent back.
 
-        For a row that you insert in the block, also call ``link()``.
+        The block may also delete the row. Its changes to other rows are sent. For a row that you insert, call
+        ``link()`` instead.
 
         Args:
             handle: The SQLAlchemy session or the Django connection that saves the changes. A session is flushed when
                 the block starts and when it ends. In Django, the block is atomic.
+            kind: The name of the row's ``Kind``.
+            id: The primary key of the row.
+
+        Raises:
+            InvalidRequestError: The row does not exist.
         """
-        orm = self.source.orm
-        orm.flush(handle)
-        with orm.join_transaction(handle), orm.mark_as_receiving(handle):
+        found = self.source.get_kind(kind)
+        self.source.orm.flush(handle)
+        with self.source.orm.join_transaction(handle):
+            before = self._calls.start_receiving(handle, found, id)
             yield
-            orm.flush(handle)
+            self._calls.finish_receiving(handle, found, before)
 
     @asynccontextmanager
-    async def areceiving(self, handle: Any) -> AsyncIterator[None]:
+    async def areceiving(self, handle: Any, kind: str, id: Any) -> AsyncIterator[None]:  # noqa: A002
         """Like ``receiving()``, but for an asynchronous session or an async Django view, where it is not atomic."""
-        orm = self.source.orm
-        await orm.run_sync(handle, orm.flush)
-        with orm.mark_as_receiving(handle):
-            yield
-            await orm.run_sync(handle, orm.flush)
+        orm, found = self.source.orm, self.source.get_kind(kind)
+        before = await orm.run_sync(handle, lambda each: self._calls.start_receiving(each, found, id))
+        yield
+        await orm.run_sync(handle, lambda each: self._calls.finish_receiving(each, found, before))
 
     def link(self, handle: Any, kind: str, id: Any, remote_id: str | int | UUID) -> None:  # noqa: A002 - the usual name
         """Declare that the destination already has a row as it is now, for example because the record began there.
@@ -168,7 +148,7 @@ class Sync:
         merge in the destination.
 
         Args:
-            handle: As in ``changed()``.
+            handle: The SQLAlchemy session or connection, or the Django connection.
             kind: The name of the row's ``Kind``.
             id: The primary key of the row.
             remote_id: The id of the record. It need not have the row's reference.
@@ -176,7 +156,7 @@ class Sync:
         Raises:
             InvalidRequestError: The row does not exist, or it has no record yet and another row has this one.
         """
-        self._reporter.link(handle, self.source.get_kind(kind), id, remote_id)
+        self._calls.link(handle, self.source.get_kind(kind), id, remote_id)
 
     async def alink(self, handle: Any, kind: str, id: Any, remote_id: str | int | UUID) -> None:  # noqa: A002
         """Like ``link()``, but for an asynchronous session or an async Django view."""
@@ -195,12 +175,12 @@ class Sync:
         A record that a worker is creating is known only once the API has responded. It has its row's reference.
 
         Args:
-            handle: As in ``changed()``.
+            handle: The SQLAlchemy session or connection, or the Django connection.
             kind: The name of the row's ``Kind``.
             remote_id: The id of the record.
             account: The account whose record it is. It is required if the kind has an ``account`` function.
         """
-        return self._reporter.find_row_id(handle, self.source.get_kind(kind), remote_id, account)
+        return self._calls.find_row_id(handle, self.source.get_kind(kind), remote_id, account)
 
     async def afind_row_id(
         self,
@@ -222,11 +202,11 @@ class Sync:
         until the transaction ends.
 
         Args:
-            handle: As in ``changed()``.
+            handle: The SQLAlchemy session or connection, or the Django connection.
             kind: The name of the row's ``Kind``.
             id: The primary key of the row.
         """
-        return self._reporter.find_unsent_fields(handle, self.source.get_kind(kind), id)
+        return self._calls.find_unsent_fields(handle, self.source.get_kind(kind), id)
 
     async def afind_unsent_fields(self, handle: Any, kind: str, id: Any) -> set[str]:  # noqa: A002
         """Like ``find_unsent_fields()``, but for an asynchronous session or an async Django view."""
@@ -240,14 +220,17 @@ class Sync:
     ) -> SyncCounts:
         """Emit events at bulk priority for the rows that have changed without one. It makes no request.
 
-        Run it once to load your existing rows, and then every night. It uses transactions of its own.
+        Run it once to load your existing rows. After that, it is a safety net for the changes that no trigger saw. It
+        creates any missing triggers, and uses transactions of its own.
 
         Args:
             account: The account whose rows to read. By default, it reads all rows, or the current account's if the
                 ``Sync`` has an ``account_context``.
             progress: A function that receives the counts so far, after every 500 rows.
         """
-        return Scan(self.source, None, account, progress).catch_up()
+        scan = Scan(self.source, None, account, progress)
+        restore_triggers(self.source)
+        return scan.catch_up()
 
     def repair(
         self,
@@ -302,21 +285,37 @@ class Sync:
         _require_kind(kind, ids)
         return Preview(PreviewScan(self.source, self.api, kind, ids, account, is_repair=repair).run, progress)
 
+    def _install_if_migrated(self, handle: Any) -> None:
+        if is_migrated(handle):
+            self.install(handle)
+
 
 def _require_kind(kind: str | None, ids: Iterable[Any] | None) -> None:
     if ids is not None and kind is None:
         raise InvalidRequestError("kind", "is required with ids", "Pass the name of the rows' Kind")
 
 
-def _open_orm(kinds: Sequence[Kind], sessions: Any) -> Orm:
+def _open_orm(kinds: Sequence[Kind], sessions: Any, app_context: AppContext) -> Orm:
     if sessions is not None:
-        return SqlAlchemyOrm(kinds, sessions)
+        return SqlAlchemyOrm(kinds, sessions, app_context)
     for kind in kinds:
         if not hasattr(kind.model, "_meta"):
             advice = "For SQLAlchemy models, pass your sessionmaker"
             raise InvalidRequestError("sessions", f"is required, because {kind.name} is not a Django model", advice)
 
     return DjangoOrm(kinds)
+
+
+def _validate_contexts(account_context: Any, account_setting: Any, app_context: Any) -> None:
+    for name, value in {"account_context": account_context, "app_context": app_context}.items():
+        if value is not None and not callable(value):
+            raise InvalidRequestError(name, "must be a function", "Pass it without calling it")
+    if account_setting is None:
+        return
+    if account_context is None:
+        raise InvalidRequestError("account_setting", "has no effect by itself", "Also pass account_context")
+    if not (isinstance(account_setting, str) and re.fullmatch(r"\w+(\.\w+)+", account_setting)):
+        raise InvalidRequestError("account_setting", "is not the name of a setting", 'Pass one such as "app.tenant"')
 
 
 def _validate_api(api: Any) -> None:
@@ -337,7 +336,7 @@ def _validate_kinds(destination: str, kinds: Sequence[Kind]) -> None:
         raise InvalidRequestError("kinds", "has two kinds with the same name", "Give each a name of its own")
     for index, kind in enumerate(kinds):
         field = f"kinds[{index}]"
-        # A name or priority that emit() would refuse must not first show in the application's save.
+        # A name or priority that emit() would refuse must not first show in a worker.
         event = {"type": f"sync.{destination}.{kind.name}", "data": {}, "entity": (kind.name, 1)}
         try:
             build_event_row(event | {"priority": kind.priority, "account": NO_ACCOUNT})
@@ -349,8 +348,11 @@ def _validate_kinds(destination: str, kinds: Sequence[Kind]) -> None:
             raise InvalidRequestError(
                 f"{field}.account", "is not a function", "Pass one that takes a row, or NO_ACCOUNT"
             )
-        if isinstance(kind.children, str) or isinstance(kind.volatile, str):
-            raise InvalidRequestError(field, "children and volatile must be lists", "Pass a list, as in ['lines']")
+        if any(isinstance(each, str) for each in (kind.children, kind.related, kind.volatile)):
+            advice = "Pass a list, as in ['lines']"
+            raise InvalidRequestError(field, "children, related and volatile must be lists", advice)
+        if any("." in name for name in kind.children):
+            raise InvalidRequestError(f"{field}.children", "has a path", "Name the rows beyond a child in related")
 
 
 def _validate_batch_sizes(api: type[Api], kinds: Sequence[Kind]) -> None:

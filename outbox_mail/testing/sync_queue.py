@@ -43,7 +43,7 @@ class SyncQueue:
         self._source, self._name = source, source.destination
         with source.orm.begin() as handle:
             if not source.orm.is_postgresql(handle):
-                advice = "Run this test on PostgreSQL. On SQLite, check the emitted events with the `outbox` fixture"
+                advice = "Run this test on PostgreSQL. On SQLite, test your kinds' functions by themselves"
                 raise UsageError("sync", "run_sync() needs PostgreSQL, where a Sync stores what it has written", advice)
             Store(handle, self._name).check_access()
 

@@ -21,6 +21,9 @@ from outbox_mail.outbox.deliver.provider import Deadline
 from outbox_mail.outbox.own_names import Account, validate_account
 from outbox_mail.outbox.write.current_account import NO_ACCOUNT, NoAccount, resolve_account
 from outbox_mail.sync import Sync
+from outbox_mail.sync.capture.drain import Drain
+from outbox_mail.sync.capture.installation import restore_triggers
+from outbox_mail.sync.changes import ChangeType
 from outbox_mail.sync.rows import Key
 from outbox_mail.testing.sync_queue import CHANNEL, SyncQueue
 from outbox_mail.text import format_quantity
@@ -92,7 +95,7 @@ def run_sync(
     url: str = "https://api.example/",
     credentials: Mapping[str, str] | None = None,
 ) -> SyncResult:
-    """Deliver a Sync's outstanding events, oldest first, until nothing more can be done.
+    """Deliver a Sync's outstanding changes, oldest first, until nothing more can be done.
 
     It uses the Sync's own database connections, so it sees what a test has committed, or has written in a transaction
     that those connections share. It stores the outcomes as a worker does, and leaves other events alone.
@@ -127,7 +130,12 @@ def run_sync(
         )
         return ApiDestination(name, sync, session)
 
-    rows = _Run(SyncQueue(sync.source), script, open_destination).deliver_all()
+    queue = SyncQueue(sync.source)
+    # The test may have saved its rows before there were any triggers.
+    for error in restore_triggers(sync.source, ChangeType.TOUCHED):
+        raise error
+    Drain(sync.source, raises=True).run()
+    rows = _Run(queue, script, open_destination).deliver_all()
     if script.unused:
         outcomes = "; ".join(f"{row.kind} {row.reference}: {row.error or row.outcome}" for row in rows)
         unused = format_quantity(len(script.unused), "response")

@@ -27,7 +27,8 @@ class DeployedShop(ErpShop):
         """Further keys of the destination."""
         self._call = f"tests.support.erp_shop_worker:{'matching_erp' if matches else 'erp'}"
         self.sync = Sync("erp", Erp, build_kinds() if matches else list(KINDS.values()), sessions=self.sessions)
-        self.sync.watch()
+        with self.engine.begin() as own_connection:
+            self.sync.install(own_connection)
 
     def start(self) -> None:
         options = "".join(f"{name} = {value!r}\n" for name, value in self.options.items())

@@ -195,7 +195,7 @@ class ErpShop:
 
     def receive(self, kind: str, id_: int, **fields: Any) -> None:
         """Apply a change that the ERP has reported."""
-        with self.sessions.begin() as session, self.sync.receiving(session):
+        with self.sessions.begin() as session, self.sync.receiving(session, kind, id_):
             session.merge(MODELS[kind](id=id_, **fields))
 
     def delete(self, kind: str, id_: int) -> None:
@@ -247,7 +247,8 @@ class ErpShop:
         """Return the events that are neither sent nor replaced, as "ENTITY_TYPE [ERROR_CODE]"."""
         sql = """SELECT concat_ws(' ', e.entity_type, d.error_code)
             FROM outbox_events e LEFT JOIN outbox_event_deliveries d ON d.event_id = e.id
-            WHERE e.routed_at IS NULL OR d.status <> 'SENT' AND d.error_code IS DISTINCT FROM 'replaced'"""
+            WHERE e.routed_at IS NULL OR d.status <> 'SENT' AND d.error_code IS DISTINCT FROM 'replaced'
+            UNION ALL SELECT DISTINCT ON (kind, value) kind || ' undrained' FROM outbox_sync_changes"""
         return sorted(each for (each,) in self.connection.execute(sql))
 
     def count_events(self, kind: str, id_: int) -> int:

@@ -9,6 +9,8 @@ from typing import Any
 
 import psycopg
 import pytest
+from sqlalchemy import event
+from sqlalchemy.orm import Session, SessionTransaction
 
 from outbox_mail.events.destinations.config import read_destinations
 from outbox_mail.events.fan_out import route_events
@@ -20,6 +22,7 @@ from outbox_mail.outbox.transitions import reap_expired_leases
 from outbox_mail.runtime.wiring import build_database, build_event_delivery
 from outbox_mail.settings import Settings
 from outbox_mail.sync import Api, Kind, Sync
+from outbox_mail.sync.capture.drain import Drain
 from tests.support.commands import InProcessRunner
 from tests.support.erp_shop import KINDS, Erp, ErpShop, format_destination
 from tests.support.logins import build_role_url
@@ -83,12 +86,26 @@ class LocalShop(ErpShop):
         super().__init__(connection, database_url, stack.enter_context(RecordingErp()))
         self.file, self.stack, self.calls = file, stack, SimpleNamespace()
         stack.callback(self.engine.dispose)
+        self.drains_at_commit = True
+        """Whether each commit of a session is drained at once, as by a worker that keeps up."""
+        event.listen(self.sessions, "after_transaction_end", self._drain_after_commit)
+
+    def drain(self) -> None:
+        """Turn the recorded changes into events."""
+        Drain(self.sync.source, raises=True).run()
+
+    def _drain_after_commit(self, session: Session, transaction: SessionTransaction) -> None:
+        # The Sync's own sessions are the ones that would create a savepoint.
+        is_own = session.join_transaction_mode == "create_savepoint"
+        if self.drains_at_commit and transaction.parent is None and not is_own and hasattr(self, "sync"):
+            self.drain()
 
     def deploy(self, *kinds: Kind, api: type[Api] = Erp, destinations: str | None = None) -> None:
-        """Watch the models and start a worker. ``kinds`` take the place of the usual kinds of the same names."""
+        """Install the triggers and start a worker. ``kinds`` take the place of the usual kinds of the same names."""
         all_kinds = KINDS | {kind.name: kind for kind in kinds}
         self.sync = self.calls.erp = Sync("erp", api, list(all_kinds.values()), sessions=self.sessions)
-        self.sync.watch()
+        with self.engine.begin() as connection:
+            self.sync.install(connection)
         self.start_worker(destinations or format_destination("erp", self.erp, f"{MODULE}:erp"))
 
     def deploy_with_first_order(self, *kinds: Kind, api: type[Api] = Erp) -> None:
@@ -106,6 +123,8 @@ class LocalShop(ErpShop):
         self.stack.callback(self._pipeline.dispatch.close)
 
     def route(self) -> None:
+        if self.drains_at_commit:
+            self.drain()
         route_events(self.connection, read_destinations(self.file, {}).configs)
 
     def attempt(self, kind: str, id_: int, **options: Any) -> None:

@@ -62,6 +62,8 @@ _PREBUILT_INDEXES: Final = {
     "outbox_event_deliveries_sync_ahead ON outbox_event_deliveries "
     "(type, COALESCE(account, ''::text), sent_at, created_at) "
     "WHERE status <> 'FAILED' AND starts_with(type, 'sync.')": "0030",
+    "outbox_event_remote_ids_owned_ahead ON outbox_event_remote_ids "
+    "(split_part(entity_id, chr(31), 2)) WHERE strpos(entity_id, chr(31)) > 0": "0031",
 }
 """The indexes that are built concurrently before migrating, so that building them does not block writes.
 

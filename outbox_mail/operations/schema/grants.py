@@ -48,6 +48,7 @@ _ATTEMPTS: Final = (MAIL.attempts, EVENTS.attempts)
 _HOLDS: Final = (MAIL.holds, EVENTS.holds)
 _ROUTES: Final = ("outbox_event_routes",)
 _REMOTE_IDS: Final = ("outbox_event_remote_ids",)
+_SYNC_CHANGES: Final = ("outbox_sync_changes",)
 _FEEDBACK: Final = ("email_feedback",)
 _SUPPRESSIONS: Final = ("email_suppressions",)
 _SUBSCRIPTIONS: Final = ("email_subscriptions",)
@@ -278,11 +279,13 @@ _SYNC: Final = (
     Grant(_READ, _REMOTE_IDS, ("revision", "url_hash", "assigned_at", "sync_state")),
     Grant("INSERT", _REMOTE_IDS, ("entity_type", "entity_id", "destination", "remote_id", "seq", "stale")),
     Grant("UPDATE", _REMOTE_IDS, ("sync_state",)),
+    Grant(_ALL, _SYNC_CHANGES),
     # Needed to find the deliveries that a batch takes along.
     Grant(_READ, (EVENTS.table,), ("created_at",)),
 )
 
 _RELAY: Final = (
+    Grant(_READ, _SYNC_CHANGES, ("destination", "is_bulk", "due_at")),
     Grant(_READ, (MAIL.table,), (*_STATE_COLUMNS, *_EMAIL_COLUMNS)),
     Grant(_READ, (EVENTS.table,), (*_STATE_COLUMNS, *_DELIVERY_COLUMNS, "waits_for")),
     Grant("UPDATE", _MESSAGES, _RELAY_UPDATE_COLUMNS),

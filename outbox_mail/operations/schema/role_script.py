@@ -121,6 +121,8 @@ def _generate_role_statements(schema: str, prefix: str) -> Iterator[str]:
     yield build_account_errors_function_sql(f"{prefix}producer", MAIL, EVENTS)
     yield build_change_function_sql(f"{prefix}producer")
     yield build_notes_function_sql(f"{prefix}producer")
+    # Only creating a trigger needs this privilege. Firing one does not.
+    yield f"GRANT EXECUTE ON FUNCTION outbox_sync_capture() TO {prefix}producer;"
     yield AUDIT_LOG_GUARD_SQL
     yield "END $grants$;"
     yield "COMMIT;"

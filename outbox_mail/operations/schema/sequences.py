@@ -15,5 +15,6 @@ SEQUENCE_COLUMNS: Final[Mapping[str, tuple[str, str]]] = {
     "outbox_events_position_seq": ("outbox_events", "position"),
     "outbox_holds_id_seq": ("outbox_holds", "id"),
     "outbox_journal_id_seq": ("outbox_journal", "id"),
+    "outbox_sync_changes_id_seq": ("outbox_sync_changes", "id"),
 }
 """The table and column that store the values of each sequence."""

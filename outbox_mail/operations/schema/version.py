@@ -57,9 +57,15 @@ _CATEGORY_VERSION: Final = "0028"
 """The revision that adds ``category`` and the table of subscriptions."""
 _ADDRESS_VERSION: Final = "0029"
 """The revision from which emails are found by recipient, and store their subjects."""
-LATEST_VERSION: Final = "0030"
+_SYNC_DELIVERIES_VERSION: Final = "0030"
+"""The revision that indexes the deliveries of syncs."""
+LATEST_VERSION: Final = "0031"
 """The last revision that this release contains, which its services and commands require."""
-LATER_TABLES: Final = {"email_outbox_files": _ATTACHMENTS_VERSION, "email_subscriptions": _CATEGORY_VERSION}
+LATER_TABLES: Final = {
+    "email_outbox_files": _ATTACHMENTS_VERSION,
+    "email_subscriptions": _CATEGORY_VERSION,
+    "outbox_sync_changes": LATEST_VERSION,
+}
 """Maps each table that is newer than ``TABLES_VERSION`` to the revision that creates it."""
 
 # Each table is checked, because one of them may have been recreated from the latest metadata.
@@ -194,6 +200,7 @@ def _find_index_revision(run_query: QueryRunner) -> str:
         _CATEGORY_VERSION: all(run_query(_HAS_SUBJECT_SQL))
         and any("recipients" in each for each in _read_function_source(run_query, V3_FUNCTION_NAME)),
         _ADDRESS_VERSION: any(run_query(_HAS_SYNC_DELIVERIES_INDEX_SQL)),
+        _SYNC_DELIVERIES_VERSION: _has_function(run_query, "outbox_sync_capture"),
     }
     return next((revision for revision, is_past in is_superseded.items() if not is_past), LATEST_VERSION)
 

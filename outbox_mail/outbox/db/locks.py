@@ -27,3 +27,5 @@ class AdvisoryLock(IntEnum):
     """The hash seed that turns an account's full name at a destination into the lock key for its remote ids."""
     SYNC_BATCHES = 7_035_619
     """The hash seed that turns a sync's destination, kind and account into the lock key for choosing a batch."""
+    SYNC_DRAIN = 7_035_620
+    """The hash seed that turns a sync's destination into the lock key for draining its changes."""

@@ -57,6 +57,7 @@ OBJECT_NAMES: Final = frozenset(
         "outbox_processes",
         "outbox_provider_records",
         "outbox_relay_state",
+        "outbox_sync_changes",
         "outbox_turns",
         # Sequences
         "email_attempts_id_seq",
@@ -67,6 +68,7 @@ OBJECT_NAMES: Final = frozenset(
         "outbox_events_position_seq",
         "outbox_holds_id_seq",
         "outbox_journal_id_seq",
+        "outbox_sync_changes_id_seq",
         "outbox_turns_seq_seq",
         # Functions
         "outbox_account_errors",
@@ -78,6 +80,7 @@ OBJECT_NAMES: Final = frozenset(
         "outbox_event_error_details",
         "outbox_journal_guard",
         "outbox_refuse_plain_id",
+        "outbox_sync_capture",
         "outbox_sync_notes",
     }
 )

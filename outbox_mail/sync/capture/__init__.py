@@ -1,0 +1,1 @@
+"""Records the application's changes with triggers, and turns them into a sync's events."""

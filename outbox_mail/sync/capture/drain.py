@@ -1,0 +1,127 @@
+"""Turns the changes that triggers have recorded into a sync's events, on the application's connections.
+
+Each transaction deletes some changes and emits their events, so a crash loses nothing. Only one runs at a time for a
+destination. It waits only briefly for a lock, and whatever fails goes to the back of the queue.
+"""
+
+import logging
+import math
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from outbox_mail.errors import ConfigurationError
+from outbox_mail.outbox.db.application_database import find_sqlstate
+from outbox_mail.sync import changes
+from outbox_mail.sync.capture import expansion
+from outbox_mail.sync.capture.row_events import RowChangedError, emit_for_changes
+from outbox_mail.sync.changes import EVERY_ACCOUNT, EVERY_ROW, Change, ChangeGroup
+from outbox_mail.sync.source import BY_SCHEMA, Source
+from outbox_mail.sync.store import Store
+from outbox_mail.sync.transaction_settings import CONFLICT_SQLSTATES, override_settings
+
+_log: Final = logging.getLogger("outbox_mail.sync")
+
+_PAGE_SIZE: Final = 500
+_CONFLICT_DELAY_SECONDS: Final = 0.5
+_FAILURE_DELAY_SECONDS: Final = 10
+# The timeout is below deadlock_timeout, so the drain gives way before PostgreSQL would abort the application.
+_SETTINGS: Final = {"lock_timeout": "20ms", "enable_seqscan": "off", "jit": "off"}
+_HAS_SCHEMA_SQL: Final = "SELECT true FROM pg_namespace WHERE nspname = CAST(%(name)s AS name)"
+
+
+class _BusyError(Exception):
+    """Raised if another drain is at work."""
+
+
+class Drain:
+    """Drains the changes of one sync. With ``raises``, a failure propagates instead of being postponed."""
+
+    def __init__(self, source: Source, *, raises: bool = False) -> None:
+        self._source, self._raises = source, raises
+        self._watches = {(each.kind, each.path): each for each in source.watches}
+
+    def run(self, seconds: float = math.inf) -> bool:
+        """Drain until no change is due, or another drain is at work. Return False if the time ran out first."""
+        ends_at = time.monotonic() + seconds
+        try:
+            # The lanes take turns, so an ordinary change waits for one page of a bulk statement at most.
+            while self._drain_page(is_bulk=False) + self._drain_page(is_bulk=True):
+                if time.monotonic() >= ends_at:
+                    return False
+        except _BusyError:
+            pass
+        return True
+
+    def _drain_page(self, *, is_bulk: bool) -> int:
+        source = self._source
+        with source.orm.begin() as handle, override_settings(handle, enable_sort="off", jit="off"):
+            due = changes.list_due(Store(handle, source.destination), _PAGE_SIZE, is_bulk=is_bulk)
+        # The rows that others link to get their events first.
+        positions = {name: position for position, name in enumerate(source.kinds)}
+        for group in sorted(due, key=lambda each: positions.get(each.kind, -1)):
+            self._drain_or_postpone(group, due[group])
+        return len(due)
+
+    def _drain_or_postpone(self, group: ChangeGroup, values: Sequence[str]) -> None:
+        try:
+            self._drain(group, values)
+        except _BusyError:
+            raise
+        except Exception as error:
+            if not isinstance(error, RowChangedError) and find_sqlstate(error) not in CONFLICT_SQLSTATES:
+                if self._raises:
+                    raise
+                self._log_failure(group, error)
+                self._postpone(group, values, _FAILURE_DELAY_SECONDS)
+            elif middle := len(values) // 2:
+                self._drain_or_postpone(group, values[:middle])
+                self._drain_or_postpone(group, values[middle:])
+            else:
+                self._postpone(group, values, _CONFLICT_DELAY_SECONDS)
+
+    def _drain(self, group: ChangeGroup, values: Sequence[str]) -> None:
+        source = self._source
+        if (group.kind, "" if group.path == EVERY_ROW else group.path) not in self._watches:
+            # They may belong to a newer release, so they are kept.
+            raise ConfigurationError("Another release's triggers record changes. If it is obsolete, call install()")
+        is_dropped = self._is_dropped(group)
+        account = None if is_dropped or group.account == EVERY_ACCOUNT else group.account
+        with source.enter_account(account), source.orm.begin() as handle, override_settings(handle, **_SETTINGS):
+            store = Store(handle, source.destination)
+            if not changes.try_lock(store):
+                raise _BusyError
+            if (taken := changes.take(store, group, values)) and not is_dropped:
+                self._replace(store, group, taken)
+
+    def _replace(self, store: Store, group: ChangeGroup, taken: Sequence[Change]) -> None:
+        if group.account == EVERY_ACCOUNT:
+            expansion.copy_to_accounts(store, group, taken)
+        elif group.path == EVERY_ROW:
+            expansion.add_every_row(self._source, store, group, taken)
+        elif group.path:
+            expansion.add_readers(self._source, store, group, self._watches[group.kind, group.path], taken)
+        else:
+            emit_for_changes(self._source, store, group, taken)
+
+    def _is_dropped(self, group: ChangeGroup) -> bool:
+        """Return whether the changes belong to a tenant whose schema no longer exists."""
+        source = self._source
+        if group.account in {"", EVERY_ACCOUNT} or source.get_account_source(source.kinds[group.kind]) != BY_SCHEMA:
+            return False
+        with source.orm.begin() as handle:
+            return not Store(handle, source.destination).query(_HAS_SCHEMA_SQL, name=group.account)
+
+    def _postpone(self, group: ChangeGroup, values: Sequence[str], seconds: float) -> None:
+        with self._source.orm.begin() as handle, override_settings(handle, **_SETTINGS):
+            store = Store(handle, self._source.destination)
+            if not changes.try_lock(store):
+                raise _BusyError
+            changes.postpone(store, group, values, seconds)
+
+    def _log_failure(self, group: ChangeGroup, error: Exception) -> None:
+        # The text of any other exception may quote a row.
+        reason = str(error) if isinstance(error, ConfigurationError) else None
+        details = {"error": type(error).__name__, "sqlstate": find_sqlstate(error), "reason": reason}
+        names = {"destination": self._source.destination, "kind": group.kind, "account": group.account or None}
+        _log.error("sync_drain_failed", extra=names | details)

@@ -1,0 +1,109 @@
+"""Decides which of the changed rows get an event.
+
+A worker reads the current row, which may be newer than any event. A row is therefore compared under the lock of its
+entry with what the sync last saw of it, and not with its last event.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+
+from outbox_mail.constants import Priority
+from outbox_mail.sync import changes
+from outbox_mail.sync.changes import Change, ChangeGroup, ChangeType
+from outbox_mail.sync.emission import SyncEvent, build_event, emit_events, is_valid_entity, log_invalid_key
+from outbox_mail.sync.kinds import Kind
+from outbox_mail.sync.noted_changes import is_behind, lacks_baseline
+from outbox_mail.sync.notes import Reason
+from outbox_mail.sync.rows import Key
+from outbox_mail.sync.snapshots import Snapshot, apply_changes, lock_noted_rows
+from outbox_mail.sync.source import Source
+from outbox_mail.sync.store import Store
+
+
+class RowChangedError(Exception):
+    """Raised if a row gets a note while it is being read."""
+
+
+def emit_for_changes(source: Source, store: Store, group: ChangeGroup, taken: Sequence[Change]) -> None:
+    """Emit the events for changes whose values are the keys of rows."""
+    kind, account = source.kinds[group.kind], group.account or None
+    by_reference = {reference: each for each in taken if (reference := source.find_reference(kind, each.value))}
+    snapshots = _lock(source, store, _list_known(source, store, kind, by_reference, account))
+    found = {key.reference for key, each in snapshots.items() if each.row.key == key}
+    unknown = {reference: each for reference, each in by_reference.items() if reference not in found}
+    snapshots |= _lock(source, store, _list_new(source, store, kind, unknown, account))
+
+    # The deletion of a row that is missing may have been committed after its other changes were taken.
+    missing = {key: group.account for key, each in snapshots.items() if not each.row.exists}
+    later = changes.read_pending(store, missing)
+    events: dict[Priority | None, list[SyncEvent]] = {None: [], Priority.BULK: []}
+    baselines = {}
+    for key in sorted(snapshots, key=lambda key: (len(key.reference), key.reference)):
+        snapshot, change = snapshots[key], by_reference[key.reference]
+        if snapshot.row.key != key or any(each.type == ChangeType.DELETED for each in later[key]):
+            continue
+        if event := _choose_event(source, snapshot, change.types):
+            events[Priority.BULK if change.is_bulk else None].append(event._replace(occurred_at=change.created_at))
+        elif lacks_baseline(snapshot.state) and not _has_waiting_event(snapshot):
+            baselines[key] = apply_changes(snapshot.state, snapshot.row, change.types)
+    store.save(baselines)
+    for priority, of_priority in events.items():
+        emit_events(source, store.handle, of_priority, priority)
+
+
+def _lock(source: Source, store: Store, keys: Collection[Key]) -> dict[Key, Snapshot]:
+    snapshots = lock_noted_rows(source, store, keys)
+    if len(snapshots) < len(keys):
+        raise RowChangedError
+    return snapshots
+
+
+def _list_known(
+    source: Source, store: Store, kind: Kind, references: Collection[str], account: str | None
+) -> list[Key]:
+    """Return the rows that have an entry. A deleted row cannot be asked for its account, but its entry names it."""
+    keys = store.list_known([Key(kind.name, each, account) for each in references])
+    if callable(kind.account) and not source.account_context:
+        keys += store.list_owned(kind.name, references)
+    return keys
+
+
+def _list_new(
+    source: Source, store: Store, kind: Kind, unknown: Mapping[str, Change], account: str | None
+) -> list[Key]:
+    """Return the rows that need an entry, because they are wanted, or were saved and cannot be found."""
+    rows = source.load(store.handle, kind, unknown, account)
+    # A row may have an entry under the account that its function names.
+    keys = {*store.list_known([row.key for row in rows.values()]), *(row.key for row in rows.values() if row.is_wanted)}
+    hidden = {
+        Key(kind.name, reference, account): account or ""
+        for reference, change in unknown.items()
+        if reference not in rows and ChangeType.SAVED in change.types and ChangeType.DELETED not in change.types
+    }
+    later = changes.read_pending(store, hidden)
+    keys.update(key for key in hidden if not later[key])
+    invalid = {key for key in keys if not is_valid_entity(key)}
+    for key in invalid:
+        log_invalid_key(source, key)
+    return list(keys - invalid)
+
+
+def _choose_event(source: Source, snapshot: Snapshot, types: Collection[str]) -> SyncEvent | None:
+    row, noted, _ = snapshot
+    if not row.exists and ChangeType.DELETED in types:
+        return None if noted.notes.is_deleted else build_event(source, row, Reason.DELETED)
+    last_seen = noted.notes.fingerprint if _has_waiting_event(snapshot) else noted.attempt.fingerprint
+    if row.fingerprint == last_seen:
+        return None
+    if not row.exists:
+        # The event becomes a dead letter, because no transaction has reported a deletion.
+        must_exist = ChangeType.SAVED in types or (ChangeType.COMPARED in types and noted.record.id)
+        return build_event(source, row, Reason.BEHIND) if must_exist and not noted.notes.is_deleted else None
+    state = apply_changes(noted, row, types)
+    if not last_seen and not is_behind(state, row):
+        return None
+    names = row.list_changed_names(state.record.digests) if state.record.id else row.digests
+    return build_event(source, row, Reason.SAVED, names)
+
+
+def _has_waiting_event(snapshot: Snapshot) -> bool:
+    return snapshot.state.notes.sequence > snapshot.entry.state.notes.sequence
