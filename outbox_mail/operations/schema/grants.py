@@ -285,7 +285,8 @@ _SYNC: Final = (
 )
 
 _RELAY: Final = (
-    Grant(_READ, _SYNC_CHANGES, ("destination", "is_bulk", "due_at")),
+    # A key may be an address.
+    Grant(_READ, _SYNC_CHANGES, ("created_at", "due_at", "is_bulk", "destination", "kind", "account", "path", "type")),
     Grant(_READ, (MAIL.table,), (*_STATE_COLUMNS, *_EMAIL_COLUMNS)),
     Grant(_READ, (EVENTS.table,), (*_STATE_COLUMNS, *_DELIVERY_COLUMNS, "waits_for")),
     Grant("UPDATE", _MESSAGES, _RELAY_UPDATE_COLUMNS),
@@ -315,7 +316,7 @@ _RELAY: Final = (
 
 _WORKER: Final = (
     Grant("SELECT, DELETE", (*_MESSAGES, "outbox_events")),
-    Grant("SELECT, DELETE", _ATTACHMENTS),
+    Grant("SELECT, DELETE", (*_ATTACHMENTS, *_SYNC_CHANGES)),
     *_TRANSITION_GRANTS,
     # Sensitive parameters are removed when the email is SENT.
     Grant("UPDATE", (MAIL.table,), ("parameters", "parameter_types")),
@@ -367,6 +368,7 @@ _SUPPORT: Final = (
     Grant(_READ, (*_ROUTES, VERSION_TABLE)),
     _READ_URL_OWNERS,
     Grant(_READ, _REMOTE_IDS, _REMOTE_ID_COLUMNS),
+    Grant(_READ, _SYNC_CHANGES),
     Grant(_READ, (*_FEEDBACK, *_SUPPRESSIONS)),
     # With the token, support staff could change a person's choice.
     Grant(_READ, _SUBSCRIPTIONS, ("address", "account", "category", "unsubscribed_at", "created_at")),
@@ -375,6 +377,7 @@ _SUPPORT: Final = (
 _CONSOLE: Final = (
     Grant("SELECT, DELETE", (*_MESSAGES, *_ATTEMPTS, *_ARCHIVES, *_SEARCH)),
     Grant(_ALL, _REMOTE_IDS),
+    Grant("SELECT, DELETE", _SYNC_CHANGES),
     *_TRANSITION_GRANTS,
     Grant("INSERT", (EVENTS.table,), (*_STATE_COLUMNS, *_DELIVERY_COLUMNS, "error_message", "history")),
     _UPDATE_WAITS,
@@ -393,7 +396,7 @@ _CONSOLE: Final = (
     Grant(_READ, _ROUTES),
     Grant("UPDATE", _ROUTES, ("retired_at",)),
     # Needed to rename a destination.
-    Grant("UPDATE", (EVENTS.table, *_ROUTES), ("destination",)),
+    Grant("UPDATE", (EVENTS.table, *_ROUTES, *_SYNC_CHANGES), ("destination",)),
     Grant("UPDATE", (EVENTS.archive,), ("destination", "provider")),
     Grant("DELETE", _ROUTES),
     *_AUDIT_LOG_GRANTS,
