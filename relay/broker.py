@@ -1,7 +1,7 @@
 """The interface between the relay and a broker. It imports neither Celery nor Redis."""
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final, Protocol
@@ -11,6 +11,7 @@ from psycopg import Connection
 from outbox_mail.constants import Priority
 from outbox_mail.errors import OutboxMailError, find_migration_advice
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.runtime.sync_tasks import SYNCS
 
 EMPTY: Final = datetime.max.replace(tzinfo=UTC)
 _CREDENTIALS: Final = re.compile(r"://[^/@\s]*@")
@@ -51,6 +52,8 @@ class ChannelConfig:
     """An optional SQL expression that the survey evaluates while the polls are skipped."""
     needs_fill: Callable[[Any], bool] | None = None
     """Given that value, reports whether ``fill`` has work. Without it, a channel with ``fill`` never skips a poll."""
+    surveys_syncs: bool = False
+    """Whether the channel's survey also checks for the due changes of Syncs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +112,14 @@ class Broker(Protocol):
     def get_oldest_publish_times(self, config: ChannelConfig) -> Mapping[Priority, datetime]:
         """Return the publish time of the oldest task in each queue, or ``EMPTY`` for an empty queue."""
         return dict.fromkeys(config.queues, EMPTY)
+
+    def list_syncs(self, workers: Iterable[Mapping[str, Any]]) -> set[str]:
+        """Return the destinations for which ``request_sync_task()`` reaches a Sync, given the workers' heartbeats."""
+        return {name for details in workers for name in details.get(SYNCS, ())}
+
+    def request_sync_task(self, task: str, destination: str) -> None:  # noqa: ARG002 - for subclasses
+        """Pass one of the ``SYNC_TASKS`` to a worker, unless the same request is still waiting for one."""
+        return
 
     def close(self) -> None:
         """Close all connections to the broker. They are reopened when the broker is next used."""

@@ -1,12 +1,13 @@
 """The jobs of one channel (email or events), and the rules for skipping those that have nothing to do."""
 
 import math
+import time
 from typing import Any, Final
 
 import psycopg
 from psycopg import Connection
 
-from outbox_mail.outbox.relay_survey import survey_channel
+from outbox_mail.outbox.relay_survey import Survey, survey_channel
 
 from . import housekeeping
 from .backoff import ChannelBackoff
@@ -15,6 +16,7 @@ from .floors import ScanThrottle
 from .polling import ChannelPoller, RelayContext
 from .recovery import LostMessageRecovery
 from .scheduler import Job, ScheduledJob
+from .syncs import CHECK_TIMEOUT_SECONDS, SyncRequests
 
 DORMANT_SECONDS: Final = 3.0
 LOST_CHECK_SECONDS: Final = 1.0
@@ -29,8 +31,8 @@ class Channel:
     the other jobs are needed.
     """
 
-    def __init__(self, config: ChannelConfig, context: RelayContext) -> None:
-        self.config, self._context = config, context
+    def __init__(self, config: ChannelConfig, context: RelayContext, syncs: SyncRequests) -> None:
+        self.config, self._context, self._syncs = config, context, syncs
         self.poller = ChannelPoller(config, context, self.poll_now)
         self._recovery = LostMessageRecovery(config, context.broker, context.settings)
         self._backoff = ChannelBackoff(context.settings.relay_backoff_max_seconds)
@@ -73,9 +75,8 @@ class Channel:
         """Find out with one read which jobs have nothing to do, and skip them until the next read."""
         config = self.config
         replaces_poll = self.poll_job.is_skipped
-        extra_sql = config.fill_state_sql if replaces_poll else None
         try:
-            survey = survey_channel(connection, config.outbox, finds_due=replaces_poll, extra_sql=extra_sql)
+            survey = self._read_survey(connection, replaces_poll=replaces_poll)
         except psycopg.Error:
             # Some jobs may still work, and a poll must fail before the relay reports itself as not ready.
             self._context.resume_jobs()
@@ -93,6 +94,20 @@ class Channel:
         self._context.waiter.record_flag(is_asleep=survey.is_asleep)
         self._context.stored_marker = survey.broker_marker
         return housekeeping.IDLE_SECONDS
+
+    def _read_survey(self, connection: Connection[Any], *, replaces_poll: bool) -> Survey:
+        config, started_at = self.config, time.monotonic()
+        fill_sql = config.fill_state_sql if replaces_poll else None
+        syncs_sql = self._syncs.survey_sql if config.surveys_syncs else None
+        if syncs_sql is None:
+            return survey_channel(connection, config.outbox, finds_due=replaces_poll, extra_sql=fill_sql)
+        both_sql = f"json_build_array({fill_sql or 'NULL'}, {syncs_sql})"
+        survey = survey_channel(connection, config.outbox, finds_due=replaces_poll, extra_sql=both_sql)
+        fill_state, due_syncs = survey.extra
+        # A survey has no short timeout, so it hands over to the check before a bulk statement has grown large.
+        if due_syncs or time.monotonic() - started_at > CHECK_TIMEOUT_SECONDS:
+            self._syncs.check_now()
+        return survey._replace(extra=fill_state)
 
     def _poll(self, connection: Connection[Any]) -> float:
         seconds = self.poller.poll(connection)

@@ -10,6 +10,7 @@ from outbox_mail.outbox import process_registry, relay_queries
 
 from .channel import Channel
 from .polling import RelayContext
+from .syncs import SyncRequests
 
 HEARTBEAT_SECONDS: Final = 5.0
 
@@ -18,9 +19,13 @@ class RelayHeartbeat:
     """Writes the relay's heartbeat, and adapts its channels to the running workers."""
 
     def __init__(
-        self, context: RelayContext, channels: Sequence[Channel], details: Mapping[str, Any] | None = None
+        self,
+        context: RelayContext,
+        channels: Sequence[Channel],
+        syncs: SyncRequests,
+        details: Mapping[str, Any] | None = None,
     ) -> None:
-        self._context, self._channels = context, channels
+        self._context, self._channels, self._syncs = context, channels, syncs
         self._details = dict(details or {})
         for channel in channels:
             self._details.update(channel.config.details)
@@ -54,7 +59,9 @@ class RelayHeartbeat:
         names = {name for each in workers.values() for name in each.get(process_registry.PROVIDERS, ())}
         self._context.workers_provider = names.pop() if len(names) == 1 else None
         self._context.has_account_provider = any(process_registry.ACCOUNT_PROVIDER in each for each in workers.values())
-        if workers.keys() - self._worker_names:
+        new_names = workers.keys() - self._worker_names
+        self._syncs.adapt_to_workers(workers, new_names)
+        if new_names:
             # A new worker may have brought the first destination.
             for channel in self._channels:
                 channel.activation_job.resume()

@@ -2,6 +2,7 @@
 
 Start at ``Relay.run()``. ``channel.py`` lists each channel's jobs, ``scheduler.py`` decides when they run, and
 ``polling.py`` publishes. ``docs/reference/glossary.md`` defines *lane*, *flow* and *park*, which those jobs use.
+``syncs.py`` has the jobs that serve a Sync.
 
 Threads
     One thread runs the jobs of all channels in turn and passes them its connection, so a slow job delays all others.
@@ -46,6 +47,7 @@ from .heartbeat import RelayHeartbeat
 from .marker import check_broker_marker
 from .polling import RelayContext
 from .scheduler import ScheduledJob
+from .syncs import CHANGES_TABLE, SyncRequests
 from .wakeup import IdleWaiter
 
 SLOW_JOB_SECONDS: Final = 0.25
@@ -74,13 +76,19 @@ class Relay:
         self._sessions = build_session_factory(settings)
         self._idle = IdleWaiter(listens=settings.relay_listen and not settings.transaction_pooler)
         self._context = RelayContext(settings=settings, broker=broker, signals=signals, waiter=self._idle)
-        self._channels = [Channel(config, self._context) for config in configs]
-        self._heartbeat = RelayHeartbeat(self._context, self._channels, heartbeat_details)
+        self._syncs = SyncRequests(self._context)
+        self._channels = [Channel(config, self._context, self._syncs) for config in configs]
+        self._heartbeat = RelayHeartbeat(self._context, self._channels, self._syncs, heartbeat_details)
         heartbeat_job = ScheduledJob(run=self._heartbeat.send)
         marker_job = ScheduledJob(run=partial(check_broker_marker, self._context, heartbeat_job))
         self._context.jobs += [heartbeat_job, marker_job]
         self._poll_jobs = [each.poll_job for each in self._channels]
-        self._broker_jobs = [marker_job, *self._poll_jobs, *(each.recovery_job for each in self._channels)]
+        self._broker_jobs = [
+            marker_job,
+            *self._poll_jobs,
+            *(each.recovery_job for each in self._channels),
+            *self._syncs.jobs,
+        ]
         self._table_jobs = [
             heartbeat_job,
             *(each.activation_job for each in self._channels),
@@ -225,6 +233,10 @@ class Relay:
         # Read the notifications even if a job is due, or a busy channel would hide the other's new messages.
         seconds = min(job.next_run_at for job in self._context.jobs) - time.monotonic()
         for table in self._idle.wait_for_messages(connection, seconds):
+            if table in {CHANGES_TABLE, ""}:
+                self._syncs.check_now()
+            if table == CHANGES_TABLE:
+                continue
             channels = [each for each in self._channels if table.startswith(each.config.outbox.table_prefixes)]
             if not channels:
                 # An empty name stands for all tables. An unknown name is treated alike, since a poll does no harm.

@@ -22,11 +22,14 @@ from outbox_mail.config.broker_url import find_connection_advice
 from outbox_mail.constants import BROKER_MARK_KEY, DATABASE_HEADER, Priority
 from outbox_mail.errors import ConfigurationError
 from outbox_mail.outbox.relay_state import create_marker, parse_marker_database
+from outbox_mail.runtime.sync_tasks import SYNC_QUEUE
 
 from .broker import EMPTY, Broker, BrokerError, ChannelConfig, DeliveryTask, SharedBrokerError, format_redacted_error
 
 _PEEK_COUNT: Final = 50
 """The number of messages inspected at the front of a queue to find the oldest timestamp."""
+_SYNC_PEEK_COUNT: Final = 200
+"""The number of the newest messages that are searched for a Sync's task, so at worst one in as many is a duplicate."""
 _SHARED_SECONDS: Final = 300.0
 _UNKNOWN: Final = datetime.fromtimestamp(0, UTC)
 _MAX_CLOCK_SKEW_SECONDS: Final = 86_400
@@ -81,6 +84,18 @@ class Publisher(Broker):
                         **properties,
                     )
         return sum(len(task.ids) for task in tasks)
+
+    def request_sync_task(self, task: str, destination: str) -> None:
+        """Publish a task for a Sync, unless the queue already holds the same one."""
+        with self._translate_errors():
+            headers, properties, body, _ = self._app.amqp.as_task_v2(
+                str(uuid4()), task, args=(destination,), ignore_result=True
+            )
+            queued = self._get_redis_client().lrange(self._prefix + SYNC_QUEUE, 0, _SYNC_PEEK_COUNT - 1)
+            if not any(_is_same_call(message, headers) for message in queued):
+                self._get_producer().publish(
+                    body, exchange="", routing_key=SYNC_QUEUE, serializer="json", headers=headers, **properties
+                )
 
     def count_queued_ids(self, config: ChannelConfig, bound: int) -> dict[Priority, int]:
         """Return the number of message ids in each queue, reading at most ``bound`` of its tasks."""
@@ -206,6 +221,15 @@ def _count_ids(message: Any) -> int:
     except ValueError, TypeError, KeyError, RecursionError:
         return 1
     return len(ids) if isinstance(ids, list) else 1
+
+
+def _is_same_call(message: Any, headers: Mapping[str, Any]) -> bool:
+    """Return whether a queue entry has the task and the arguments that these headers name."""
+    try:
+        queued = json.loads(message)["headers"]
+        return all(queued[name] == headers[name] for name in ("task", "argsrepr"))
+    except ValueError, TypeError, KeyError, RecursionError:
+        return False
 
 
 def _find_oldest_publish_time(messages: Sequence[Any]) -> datetime:

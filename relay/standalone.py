@@ -8,7 +8,7 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -37,6 +37,7 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.stats.per_minute import MinuteStats, MinuteStatsWriter
 from outbox_mail.runtime.application_celery import use_application_celery_app
 from outbox_mail.runtime.periodic_jobs import PeriodicJobs
+from outbox_mail.runtime.sync_threads import SyncThreads, load_sync_sources
 from outbox_mail.runtime.wiring import (
     build_attachment_stores,
     build_database,
@@ -71,9 +72,11 @@ class InProcessBroker(Broker):
         thread_pool: DeliveryThreadPool,
         deliveries: Mapping[str, DeliveryPipeline],
         connect: Callable[[], AbstractContextManager[Connection[Any]]],
+        syncs: SyncThreads | None = None,
     ) -> None:
         """Create the broker. ``deliveries`` is keyed by channel name."""
         self._thread_pool, self._deliveries, self._connect = thread_pool, deliveries, connect
+        self._syncs = syncs or SyncThreads({})
 
     def publish(self, tasks: Sequence[DeliveryTask], published_at: datetime) -> int:  # noqa: ARG002 - not stored
         """Submit the message ids to the thread pool and return how many were submitted.
@@ -101,6 +104,14 @@ class InProcessBroker(Broker):
                 return super().get_oldest_publish_times(config)
         return {}
 
+    def list_syncs(self, workers: Iterable[Mapping[str, Any]]) -> set[str]:  # noqa: ARG002 - they are out of reach
+        """Return the destinations that have a Sync in this process."""
+        return set(self._syncs.destinations)
+
+    def request_sync_task(self, task: str, destination: str) -> None:
+        """Wake the Sync's thread."""
+        self._syncs.request(task, destination)
+
 
 def main() -> int:
     """Deliver messages until a stop signal arrives. Return exit code 0, or 2 if the configuration is invalid."""
@@ -121,7 +132,8 @@ def main() -> int:
             use_application_celery_app()
         deliveries = {each.channel.outbox.name: each for each in (mail, events) if each}
         thread_pool = build_thread_pool(settings, settings.worker_concurrency)
-        broker = InProcessBroker(thread_pool, deliveries, database.shared_connection)
+        syncs = SyncThreads(load_sync_sources(settings))
+        broker = InProcessBroker(thread_pool, deliveries, database.shared_connection, syncs)
         relay = build_relay(settings, signals, broker, mail=mail is not None)
         monitor = DeliveryThreadMonitor(settings)
         signals.subscribe(monitor)
@@ -161,6 +173,7 @@ def main() -> int:
     stopping.set()
     database.stop()
     thread_pool.shutdown()
+    syncs.shutdown()
     thread_pool.wait_for_deliveries()
     stats_writer.shutdown()
     for heartbeat in heartbeats:

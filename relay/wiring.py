@@ -88,6 +88,7 @@ def build_relay(
             details=details,
             is_needed=None if destinations else has_routes,
             register=partial(register_routes, destinations=destinations),
+            surveys_syncs=True,
         )
         channels.append(events)
     return Relay(settings, channels, broker, signals, heartbeat_details=heartbeat_details)

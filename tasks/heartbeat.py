@@ -25,6 +25,7 @@ from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_
 from outbox_mail.outbox.heartbeat import HEARTBEAT_SECONDS, Heartbeat, HeartbeatThread
 from outbox_mail.outbox.process_registry import CONSUMED_QUEUES, FAILING, THREADS, WORKER_GROUP
 from outbox_mail.outbox.records import Outbox
+from outbox_mail.runtime.sync_tasks import SYNC_QUEUE, SYNCS
 from outbox_mail.runtime.wiring import build_heartbeat_details, build_template_inventory, plan_account_functions
 from outbox_mail.telemetry.probes import (
     DeliveryThreadMonitor,
@@ -52,6 +53,11 @@ def _is_claim_rejected(connection: Connection[Any], outbox: Outbox) -> bool:
     except psycopg.ProgrammingError:
         return True
     return False
+
+
+def _describe_syncs(queues: list[str]) -> dict[str, Any]:
+    destinations = list(process.get_sync_sources())
+    return {SYNCS: destinations} if destinations and SYNC_QUEUE in queues else {}
 
 
 class HeartbeatStep(bootsteps.StartStopStep):
@@ -123,7 +129,7 @@ class HeartbeatStep(bootsteps.StartStopStep):
             }
             if parts:
                 current |= build_failure_details(settings, parts.thread_pool, parts.deliveries)
-            return current | inventory.read_heartbeat_details()
+            return current | _describe_syncs(list_queues()) | inventory.read_heartbeat_details()
 
         self._thread = HeartbeatThread(outbox_heartbeat, self.describe_activity, read_details)
         self._thread.start()

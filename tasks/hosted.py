@@ -23,6 +23,7 @@ from outbox_mail.mail.providers.url import parse_scheme
 from outbox_mail.operations.schema.version_check import require_migrated_schema, wait_for_schema
 from outbox_mail.outbox.heartbeat import Heartbeat, HeartbeatThread
 from outbox_mail.outbox.signals import Signals
+from outbox_mail.runtime.sync_tasks import SYNC_TASKS
 from outbox_mail.runtime.wiring import find_longest_deadline_seconds
 from outbox_mail.settings import Settings
 from outbox_mail.telemetry.error_reporting import prevent_error_reports
@@ -41,7 +42,7 @@ from .results import HOSTED_REQUEST, HOSTED_TASK_OPTIONS
 
 _MAIL_QUEUES: Final = frozenset(constants.QUEUES.values())
 _EVENT_QUEUES: Final = frozenset(constants.EVENT_QUEUES.values())
-_OUTBOX_TASKS: Final = (constants.DELIVER_TASK, constants.DELIVER_EVENTS_TASK, *hosted_task.PERIODIC_JOBS)
+_OUTBOX_TASKS: Final = (constants.DELIVER_TASK, constants.DELIVER_EVENTS_TASK, *SYNC_TASKS, *hosted_task.PERIODIC_JOBS)
 _CHILD_EMAIL_THREADS: Final = 16
 """The emails that a prefork child sends concurrently. Each needs a connection to the provider."""
 _WORKER_CONNECTIONS: Final = 16

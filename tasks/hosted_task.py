@@ -21,6 +21,7 @@ from outbox_mail.operations.schema.version_check import require_migrated_schema
 from outbox_mail.outbox.deliver.delivery import DeliveryPipeline
 from outbox_mail.outbox.deliver.pre_send_errors import describe_exception
 from outbox_mail.outbox.deliver.thread_pool import DeliveryThreadPool
+from outbox_mail.runtime.sync_tasks import SYNC_TASKS
 
 from . import delivery_task, process
 from .results import IncompleteTaskError, finish_task
@@ -94,7 +95,10 @@ def _get_monitor(_process_id: int) -> _DatabaseMonitor:
 
 
 def run_task(task: Task, ids: Any) -> dict[str, Any]:
-    """Run a delivery task or periodic job. If the database cannot be used, leave the work to a later task."""
+    """Run one of the outbox's tasks. If the database cannot be used, leave the work to a later task.
+
+    For a Sync's task, ``ids`` is the name of the destination.
+    """
     with _monitor_lock:
         monitor = _get_monitor(os.getpid())
     try:
@@ -103,6 +107,9 @@ def run_task(task: Task, ids: Any) -> dict[str, Any]:
             return defer_task(task, ids, problem)
         if task.name in PERIODIC_JOBS:
             return finish_task(_run_job(task.name, monitor))
+        if task.name in SYNC_TASKS:
+            process.get_components().syncs.request(task.name, ids)
+            return {}
         max_wait_seconds = _SEND_WAIT_SECONDS + process.extra_wait_seconds
         return delivery_task.deliver_messages(task, ids, max_wait_seconds=max_wait_seconds)
     except IncompleteTaskError:
@@ -113,7 +120,7 @@ def run_task(task: Task, ids: Any) -> dict[str, Any]:
 
 def defer_task(task: Task, ids: Any, code: str) -> dict[str, Any]:
     """Report that a task's work is left for a later task."""
-    if task.name in PERIODIC_JOBS:
+    if task.name in PERIODIC_JOBS or task.name in SYNC_TASKS:
         return finish_task({"deferred": code})
     return delivery_task.defer_messages(ids, code)
 

@@ -24,6 +24,7 @@ from outbox_mail.outbox.limits.rate_limit_store import ShareLookup
 from outbox_mail.outbox.signals import Signals
 from outbox_mail.outbox.stats.per_minute import MinuteStats, MinuteStatsWriter
 from outbox_mail.runtime.periodic_jobs import PeriodicJobs
+from outbox_mail.runtime.sync_threads import SyncThreads, load_sync_sources
 from outbox_mail.runtime.wiring import (
     build_attachment_stores,
     build_database,
@@ -34,6 +35,7 @@ from outbox_mail.runtime.wiring import (
 from outbox_mail.settings import Settings, load_settings
 from outbox_mail.telemetry.exporters import flush_exporters
 from outbox_mail.telemetry.probes import HealthCheck
+lazy from outbox_mail.sync.source import Source
 
 from .celery_compat import create_redis_client
 from .countdowns import CeleryRetryScheduler
@@ -72,7 +74,7 @@ _lock: Final = threading.Lock()
 
 
 class WorkerComponents(NamedTuple):
-    """The database, delivery pipelines, thread pool and statistics writer of one worker process."""
+    """The database, delivery pipelines, threads and statistics writer of one worker process."""
 
     database: Database
     mail: DeliveryPipeline | None
@@ -82,6 +84,7 @@ class WorkerComponents(NamedTuple):
     thread_pool: DeliveryThreadPool
     """The threads of all channels."""
     stats_writer: MinuteStatsWriter
+    syncs: SyncThreads
 
     @property
     def deliveries(self) -> list[DeliveryPipeline]:
@@ -101,6 +104,12 @@ _components: Final[dict[int, WorkerComponents]] = {}
 def get_settings() -> Settings:
     """Load and cache the settings."""
     return settings_loader()
+
+
+@functools.cache
+def get_sync_sources() -> Mapping[str, Source]:
+    """Load and cache the Syncs of the destinations. A prefork parent may call this, because it opens no connection."""
+    return load_sync_sources(get_settings())
 
 
 def get_celery_app() -> Celery:
@@ -125,7 +134,8 @@ def get_components() -> WorkerComponents:
             if mail and child_email_threads > 0:
                 # Messages that waited for a limit would be sent during the next task, which may be killed.
                 thread_pool.queues.start_channel(mail, threads=child_email_threads)
-            components = _components[pid] = WorkerComponents(database, mail, events, thread_pool, writer)
+            syncs = SyncThreads(get_sync_sources())
+            components = _components[pid] = WorkerComponents(database, mail, events, thread_pool, writer, syncs)
             writer.start()
             republish_seconds = get_settings().republish_seconds
             start_monitors(thread_pool, components.deliveries, stopping.wait, republish_seconds=republish_seconds)
@@ -217,6 +227,8 @@ def validate_configuration(*, detached: bool) -> None:
     database.close()
     for delivery in filter(None, deliveries):
         delivery.dispatch.close()
+    # Its imports must end before a pool forks.
+    get_sync_sources()
 
 
 @functools.cache
@@ -265,6 +277,7 @@ def close_components(**_: Any) -> None:
     if components:
         components.database.stop()
         components.thread_pool.shutdown()
+        components.syncs.shutdown()
         # Wait until the outcomes of sends in flight are recorded.
         components.thread_pool.wait_for_deliveries()
         components.stats_writer.shutdown()
