@@ -1,7 +1,8 @@
 """The query behind ``get_event_statuses``.
 
-It returns three kinds of row: deliveries, events whose delivery the relay has yet to create, and remote ids, which
-outlive both. One statement reads them all, so that an event cannot be missed while the relay routes it.
+It returns four kinds of row: a Sync's changes that have no event yet, events whose delivery the relay has yet to
+create, deliveries, and remote ids, which outlive them. One statement reads them all, so that nothing can be missed
+while it passes from one stage to the next.
 Until the final select list, a delivery's ``seq`` is its place in line, which a replacement takes from an earlier event.
 """
 
@@ -14,7 +15,7 @@ from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.related_entities import AWAITING_BACKFILL_SQL, BLOCKERS_SQL
 from outbox_mail.events.remote_ids import URL_CHANGED_CODE
 from outbox_mail.outbox.claim_conditions import build_first_unfinished_sql
-from outbox_mail.outbox.own_names import build_owner_sql
+from outbox_mail.outbox.own_names import build_owner_sql, build_visible_name_sql
 from outbox_mail.outbox.status import Status
 from outbox_mail.outbox.status_pages import build_account_page_sql
 from outbox_mail.outbox.status_queries import ENTITIES_SQL, build_is_requested_entity_sql, build_outcome_columns_sql
@@ -78,8 +79,26 @@ _REMOTE_ID: Final = f"""
         AND NOT r.stale AND (head.status = '{Status.PENDING}' AND head.error_code = '{URL_CHANGED_CODE}') IS NOT TRUE
         AND (event.account IS NULL OR {build_owner_sql("s.entity_id")} IS NOT NULL)"""
 
+# A statement that names a missing or forbidden table aborts the caller's transaction, so the catalog is read first.
+# Every trigger of a Sync depends on the function, and pg_depend has an index for that, unlike pg_trigger.
+_HAS_READABLE_CHANGES: Final = """(
+    has_column_privilege(to_regclass('outbox_sync_changes'), 'value', 'SELECT') AND EXISTS (
+        SELECT FROM pg_depend
+        WHERE refclassid = 'pg_proc'::regclass AND refobjid = to_regprocedure('outbox_sync_capture()'))) IS TRUE"""
 
-def build_event_statuses_sql(parameter_names: Collection[str], *, latest: bool) -> str:
+
+def build_unless_synced_sql(statuses_sql: str) -> str:
+    """Return a query that runs ``statuses_sql`` unless the database has a Sync whose changes the role may read.
+
+    Its one row has ``has_changes``, and otherwise the result as ``statuses``.
+    """
+    return f"""
+        SELECT has_changes, CASE WHEN NOT has_changes THEN (SELECT json_agg(found) FROM ({statuses_sql}) found) END
+            AS statuses
+        FROM (SELECT {_HAS_READABLE_CHANGES} AS has_changes OFFSET 0) catalog"""
+
+
+def build_event_statuses_sql(parameter_names: Collection[str], *, latest: bool, with_changes: bool = False) -> str:
     """Return a query for the rows that match all the named parameters.
 
     With ``latest``, the rows include the newest event at each destination, and may include a few older ones.
@@ -88,6 +107,8 @@ def build_event_statuses_sql(parameter_names: Collection[str], *, latest: bool) 
     sources = [_build_deliveries_sql(names, latest=latest), _build_awaited_events_sql(names, latest=latest)]
     if "ids" not in names:
         sources.append(_build_remote_ids_sql(names))
+    if with_changes:
+        sources.append(_build_changes_sql(names))
     return f"""
         SELECT s.source, s.event_id, s.entity_type, s.entity_id, coalesce(event.seq, s.seq) AS seq, s.destination,
             s.patterns, event.type, event.created_at, event.is_routed, event.account,
@@ -189,6 +210,25 @@ def _build_remote_ids_sql(names: Collection[str]) -> str:
             AND (r.seq > 0 OR NOT r.stale)
             AND {_match_destination(names, "r")} AND {_match_type(names, "coalesce(e.type, '')")}
             AND {_match_account(names, account)} OFFSET 0) r"""
+
+
+def _build_changes_sql(names: Collection[str]) -> str:
+    """Return a query for the destinations at which a row has undrained changes, with the number of its next event."""
+    # A trigger knows a row's account only from a schema or a setting. Otherwise the key alone identifies the row.
+    # Only the primary key may serve the lookup. See sync/changes.py.
+    owner = build_owner_sql("requested.entity_id")
+    of_destination = "c.destination IS NOT DISTINCT FROM %(destination)s" if "destination" in names else "true"
+    return f"""SELECT 'change', NULL, requested.entity_type, requested.entity_id,
+            1 + greatest(0, (SELECT e.seq FROM outbox_events e WHERE {_OF_ENTITY} ORDER BY e.seq DESC LIMIT 1),
+                (SELECT max(e.seq) FROM outbox_event_remote_ids e WHERE {_OF_ENTITY})),
+            c.destination COLLATE "default", NULL
+        FROM ({ENTITIES_SQL}) requested CROSS JOIN LATERAL (
+            SELECT DISTINCT c.destination FROM (
+                SELECT c.destination FROM outbox_sync_changes c
+                WHERE c.value = {build_visible_name_sql("requested.entity_id")} AND {of_destination}
+                    AND c.kind = requested.entity_type AND c.path = '' AND coalesce(c.account, '') IN ('', {owner})
+                    AND {_match_type(names, "('sync.' || c.destination || '.' || c.kind)")} OFFSET 0) c) c
+        WHERE {_match_account(names, owner)}"""
 
 
 def _build_events_by_id_sql(names: Collection[str]) -> str:
