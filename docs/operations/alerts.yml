@@ -392,3 +392,16 @@ groups:
           summary: An event has been waiting {{ $value | humanizeDuration }} to be routed.
           action: Check the relay's log and that OUTBOX_MAIL_DESTINATIONS is set.
           runbook_url: runbooks.md#outboxmaileventsnotrouted
+
+      # Workers handle a Sync's changes during maintenance too, so a window does not explain this alert.
+      - alert: OutboxMailSyncMissesChanges
+        expr: |
+          max by (job, destination, cause) (outbox_events_sync_problems) > 0
+          unless on (job) max_over_time(outbox_mail_database_read_only[5m]) == 1
+        for: 5m
+        labels: {service: outbox-mail, channel: events, severity: warning}
+        annotations:
+          channels: events
+          summary: Changes do not reach the Sync of {{ $labels.destination }} ({{ $labels.cause }}).
+          action: Run outbox-mail doctor in a worker's environment to see the remedy.
+          runbook_url: runbooks.md#outboxmailsyncmisseschanges

@@ -228,7 +228,7 @@ def count_rejected_rows(connection: Connection[Any], destination: str) -> dict[s
 
     Only rows that are known to exist are counted, so none is counted if the role cannot read their states.
     """
-    if not _can_read_sync_state(connection):
+    if not can_read_sync_state(connection):
         return {}
     rows = connection.execute(
         f"""SELECT m.account, count(DISTINCT m.ordering_key)
@@ -242,7 +242,7 @@ def count_rejected_rows(connection: Connection[Any], destination: str) -> dict[s
 
 def find_rejected_rows(connection: Connection[Any], delivery_ids: Collection[UUID]) -> set[UUID]:
     """Return those of the deliveries that ``count_rejected_rows()`` counts."""
-    if not _can_read_sync_state(connection):
+    if not can_read_sync_state(connection):
         return set()
     rows = connection.execute(
         f"SELECT m.id FROM {EVENTS.table} m WHERE m.id = ANY (%s) AND ({_IS_BLOCKING} AND {_IS_REJECTED_ROW}) IS TRUE",
@@ -251,7 +251,8 @@ def find_rejected_rows(connection: Connection[Any], delivery_ids: Collection[UUI
     return {id_ for (id_,) in rows}
 
 
-def _can_read_sync_state(connection: Connection[Any]) -> bool:
+def can_read_sync_state(connection: Connection[Any]) -> bool:
+    """Return whether the role may read what a ``Sync`` knows of its rows."""
     return connection.execute(_CAN_READ_SYNC_STATE).fetchone() is not None
 
 

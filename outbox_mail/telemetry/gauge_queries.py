@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
+from outbox_mail.events.capture_problems import find_capture_problems
 from outbox_mail.events.destination_status import DestinationState, list_destination_statuses, measure_unrouted_backlog
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.feedback.counts import count_recent_feedback
@@ -141,6 +142,9 @@ def _read_destination_gauges(connection: Connection[Any]) -> GaugeValues:
         },
         "outbox_events_oldest_unrouted_age_seconds": {
             (): measure_unrouted_backlog(connection).oldest_age_seconds or 0.0
+        },
+        "outbox_events_sync_problems": {
+            (each.destination, each.cause.value): float(each.number) for each in find_capture_problems(connection)
         },
     }
 

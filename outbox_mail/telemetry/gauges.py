@@ -182,6 +182,13 @@ EVENT_GAUGES: Final = (
         "outbox_events_oldest_unrouted_age_seconds",
         "Age of the oldest event that has not yet been routed to its destinations.",
     ),
+    Gauge(
+        "outbox_events_sync_problems",
+        "The reasons why a Sync's changes do not become events. For the cause missing_trigger, the value is the number "
+        "of tables. For backlog and missing_account, it is the number of changes, up to 100,001. Absent if there are "
+        "none.",
+        ("destination", "cause"),
+    ),
 )
 """Gauges specific to the events channel."""
 

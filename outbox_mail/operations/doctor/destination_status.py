@@ -24,7 +24,7 @@ from outbox_mail.events.ordering.stuck_waits import (
     find_stuck_waits,
 )
 from outbox_mail.events.outbox import EVENTS
-from outbox_mail.events.routes import HEARTBEAT_KEY
+from outbox_mail.events.routes import HEARTBEAT_KEY, list_routes
 from outbox_mail.events.stalled_deliveries import find_stalled_deliveries
 from outbox_mail.operations.doctor.finding import (
     CheckResult,
@@ -37,6 +37,7 @@ from outbox_mail.operations.doctor.finding import (
     report_warning,
 )
 from outbox_mail.operations.doctor.pauses import format_waiting_count, get_pause_advice, is_forgotten, report_pauses
+from outbox_mail.operations.doctor.sync_capture import check_captured_changes, report_leftover_triggers
 from outbox_mail.operations.formatting import format_capped_count
 from outbox_mail.operations.holds.listing import list_shared_holds
 from outbox_mail.operations.holds.scope import HoldScope
@@ -68,6 +69,14 @@ def check_destination_status(connection: Connection[Any], settings: Settings) ->
     return assess_destinations(connection, settings, list_destination_statuses(connection))
 
 
+def check_sync_triggers(connection: Connection[Any], settings: Settings) -> list[CheckResult]:
+    """Warn about the triggers of a removed ``Sync``. If the destinations files are unknown, the routes decide."""
+    configured = _find_configured_destinations(connection, settings)
+    if configured is None:
+        configured = {route.destination for route in list_routes(connection)}
+    return report_leftover_triggers(connection, configured)
+
+
 def assess_destinations(
     connection: Connection[Any], settings: Settings, statuses: Sequence[DestinationStatus]
 ) -> list[CheckResult]:
@@ -88,7 +97,8 @@ def assess_destinations(
             check_health=not is_all_paused or status.destination in own,
             has_old_pause=status.destination in forgotten,
         )
-    return results
+    # A Sync whose changes are stuck may have no delivery, and so no status.
+    return results + check_captured_changes(connection)
 
 
 def _assess_destination(
@@ -286,7 +296,8 @@ def _check_blocked_entities(connection: Connection[Any], status: DestinationStat
             f"entities blocked by a rejected event: {blocked}",
             "Find out why the events were rejected. If the cause is at the destination, fix it and requeue them. "
             "If an event's data is wrong, emit a corrected event that names its type in replaces. "
-            "For a Sync, correct the row if it still exists",
+            "For a Sync, correct the row if it still exists. If the error code starts with sync_record_, "
+            "call link() to name the row's record, or repair(), as the error explains",
             f"rejected events block {blocked} {pluralize(count, 'entity', 'entities')} at {name}",
         ).about(
             Topic.DESTINATION,

@@ -11,7 +11,11 @@ from outbox_mail.events.destination_status import measure_unrouted_backlog
 from outbox_mail.events.destinations.config import load_destinations
 from outbox_mail.events.personal_data import find_event_types_with_email_addresses
 from outbox_mail.events.routes import HEARTBEAT_KEY, compute_route_fingerprints, list_routes
-from outbox_mail.operations.doctor.destination_status import check_destination_status, format_event_count
+from outbox_mail.operations.doctor.destination_status import (
+    check_destination_status,
+    check_sync_triggers,
+    format_event_count,
+)
 from outbox_mail.operations.doctor.finding import (
     CheckResult,
     Topic,
@@ -178,5 +182,6 @@ CHECKS: Final = (
     check_renamed_destinations,
     check_route_consistency,
     check_destination_status,
+    check_sync_triggers,
     check_personal_data,
 )

@@ -594,5 +594,17 @@ def reject_event(site: Installation) -> None:
     site.send_other_traffic()
 
 
+def leave_sync_change(site: Installation) -> None:
+    """A trigger has recorded a change, and no worker has handled it for ten minutes."""
+    site.connection.execute(
+        """INSERT INTO outbox_sync_changes (destination, kind, account, path, type, value, is_bulk, created_at)
+        VALUES ('erp', 'order', '', '', 'saved', '42', false, now() - interval '10 min')"""
+    )
+
+
+def drain_sync_changes(site: Installation) -> None:
+    site.connection.execute("DELETE FROM outbox_sync_changes")
+
+
 def requeue_event(site: Installation) -> None:
     site.run("events", "requeue", str(site.values["ID"]), "--destination", "erp", "--reason", "fixed")

@@ -717,6 +717,16 @@ INCIDENTS: Final = (
         release=[WITHOUT_ACCOUNTS],
     ),
     Incident(
+        "no worker handles a Sync's changes",
+        "OutboxMailSyncMissesChanges",
+        causes.leave_sync_change,
+        alerts=['SyncMissesChanges{destination="erp",cause="backlog"}'],
+        level="problem",
+        says=["sync erp: 1 change waiting for a worker"],
+        remedy=[Run("status", "sync_drain_failed"), Run("doctor", "sync_drain_failed", 1), causes.drain_sync_changes],
+        release=[WITH_ACCOUNTS],
+    ),
+    Incident(
         "urgent email is late",
         "Urgent email is late",
         causes.delay_urgent_email,

@@ -42,6 +42,7 @@ HELD: Final = f'{MAIL}provider_hold_active{{provider="smtp",error_class="unavail
 STATE: Final = EVENTS + 'destination_state{destination="erp",state="%s"}'
 LATE: Final = f'{EVENTS}destination_oldest_waiting_age_seconds{{destination="erp"}}'
 BLOCKED: Final = f'{EVENTS}destination_blocked_entities{{destination="erp"}}'
+SYNC: Final = EVENTS + 'sync_problems{destination="erp",cause="%s"}'
 PROVIDER: Final = MAIL + 'maintenance_active{scope="provider",template="",provider="smtp",ends="%s"}'
 READ_ONLY: Final = f"{MAIL}database_read_only"
 WITHOUT_WRITES: Final = {
@@ -133,6 +134,8 @@ CASES: Final = {
     "an event was refused": Case({BLOCKED: "0x5 1x99"}, 12, "EntitiesBlocked"),
     "an event was refused before the maintenance": Case({BLOCKED: "1x99", STATE % "maintenance": "1x99"}, 12),
     "no relay looks at events": Case({f"{EVENTS}oldest_unrouted_age_seconds": "0+60x99"}, 12, "EventsNotRouted"),
+    "a Sync lacks a trigger": Case({SYNC % "missing_trigger": "_x5 1x99"}, 12, "SyncMissesChanges"),
+    "a long transaction's changes are briefly late": Case({SYNC % "backlog": "_x5 900 400 stale"}, 12),
 }
 
 

@@ -101,6 +101,7 @@ CAUSES: Final = {
     "DestinationLate": Cause({'outbox_events_destination_oldest_waiting_age_seconds{destination="erp"}': age}, 21),
     "EntitiesBlocked": Cause({'outbox_events_destination_blocked_entities{destination="erp"}': level(1)}, 5),
     "EventsNotRouted": Cause({"outbox_events_oldest_unrouted_age_seconds": age}, 8),
+    "SyncMissesChanges": Cause({'outbox_events_sync_problems{destination="erp",cause="backlog"}': level(1, None)}, 5),
 }
 FIRING: Final = 'ALERTS{alertstate="firing"}'
 
