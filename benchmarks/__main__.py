@@ -33,6 +33,7 @@ NAMES = (
     "suppression",
     "sync",
     "sync_batches",
+    "sync_drain",
     "throttling",
 )
 _COMPARABLE = ("application", "backlogs", "ceiling", "enqueue", "events", "relay", "send", "snapshot", "steady")

@@ -1,25 +1,28 @@
-"""Measure what a Sync costs the application: the first load, the nightly ``catch_up()``, and a watched save.
+"""Measure what a Sync costs the application: the first load, ``catch_up()``, a watched save, and the drain.
 
-The rows are orders with three lines each. Except in the first load, they are in step with their records. Saves with and
-without ``watch()`` are interleaved, each in a transaction of its own. No worker runs.
+The rows are orders with three lines each. Except in the first load, they are in step with their records. Saves to a
+watched table and to a copy without triggers are interleaved, each in a transaction of its own. No worker runs.
 """
 
 import statistics
 import sys
 import time
 import tracemalloc
-from collections.abc import Callable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any, Final, LiteralString
 
 import psycopg
-from sqlalchemy import Column, Engine, ForeignKey, Integer, Numeric, Text, create_engine
+from sqlalchemy import Column, Engine, ForeignKey, Integer, Numeric, Text, create_engine, event
 from sqlalchemy.orm import declarative_base, relationship, sessionmaker
 
-from benchmarks.harness import AtMost, Target, build_parser, report
+from benchmarks.harness import AtLeast, AtMost, Target, build_parser, report
 from benchmarks.infrastructure import start_testbed
 from benchmarks.process_stats import cpu_seconds
+from outbox_mail.outbox import relay_state
 from outbox_mail.sync import Api, Kind, Sync
+from outbox_mail.sync.capture.drain import Drain
 
 ROWS: Final = 100_000
 FIRST_LOAD_ROWS: Final = 200_000
@@ -28,8 +31,15 @@ TARGETS: Final[Mapping[str, Target]] = {
     "first_load_cpu_seconds": AtMost(112),
     "catch_up_seconds": AtMost(60),
     "memory_vs_a_tenth_of_the_rows": AtMost(1.2),
+    "save_vs_unwatched": AtMost(1.5),
+    "changed_rows_per_second": AtLeast(2000),
+    "unchanged_rows_per_second": AtLeast(5000),
 }
-LIMITS: Final[Mapping[str, Target]] = {"catch_up_events": AtMost(0), "catch_up_api_calls": AtMost(0)}
+LIMITS: Final[Mapping[str, Target]] = {
+    "catch_up_events": AtMost(0),
+    "catch_up_api_calls": AtMost(0),
+    "save_added_queries": AtMost(0),
+}
 
 Base: Any = declarative_base()
 Connection = psycopg.Connection[Any]
@@ -44,6 +54,16 @@ class Order(Base):
     note = Column(Text)
     views = Column(Integer)
     lines = relationship("Line")
+
+
+class UnwatchedOrder(Base):
+    """An order in a table without triggers."""
+
+    __tablename__ = "shop_unwatched_order"
+    id = Column(Integer, primary_key=True)
+    status = Column(Text)
+    note = Column(Text)
+    views = Column(Integer)
 
 
 class Line(Base):
@@ -89,12 +109,14 @@ def build_sync(sessions: Any) -> Sync:
 
 
 def insert_orders(connection: Connection, first: int, last: int) -> None:
-    """Insert orders that were never synced."""
+    """Insert orders that were never synced, as if there were no triggers yet."""
     series = f"generate_series({first}, {last}) AS n"
     for sql in (
+        "SET session_replication_role = replica",
         f"INSERT INTO shop_order SELECT n, 'open', 'Leave it at door ' || n, 0 FROM {series}",
         f"""INSERT INTO shop_line (order_id, sku, price)
             SELECT n, 'SKU-' || line, 9.90 * line FROM {series}, generate_series(1, 3) AS line""",
+        "RESET session_replication_role",
     ):
         connection.execute(sql.encode())
 
@@ -138,30 +160,53 @@ def measure_peak_bytes(sync: Sync) -> int:
         tracemalloc.stop()
 
 
-def time_saves(plain: Any, watched: Any, change: Callable[[Any, int], None], count: int) -> tuple[float, float]:
-    """Return the median milliseconds of a transaction that reads and changes an order, without and with a watcher."""
-    times: dict[Any, list[float]] = {plain: [], watched: []}
+def measure_saves(connection: Connection, engine: Engine, count: int) -> dict[str, float]:
+    """Compare transactions that read and change an order. The relay is asleep, so each watched one notifies it."""
+    connection.execute("INSERT INTO shop_unwatched_order SELECT * FROM shop_order")
+    relay_state.set_relay_idle(connection, asleep=True)
+    sessions = sessionmaker(engine)
+    times: dict[Any, list[float]] = {UnwatchedOrder: [], Order: []}
+    queries = Counter[Any]()
+    event.listen(engine, "before_cursor_execute", count_query := lambda *_: queries.update([model]))
     for number in range(2 * count):
-        sessions = (plain, watched, watched, plain)[number % 4]
+        model = (UnwatchedOrder, Order, Order, UnwatchedOrder)[number % 4]
         began = time.perf_counter()
         with sessions.begin() as session:
-            change(session.get(Order, number % count + 1), number)
-        times[sessions].append(1000 * (time.perf_counter() - began))
-    return statistics.median(times[plain]), statistics.median(times[watched])
+            session.get_one(model, number % count + 1).note = f"Note {number}"
+        times[model].append(1000 * (time.perf_counter() - began))
+    event.remove(engine, "before_cursor_execute", count_query)
+    without_ms, with_ms = map(statistics.median, times.values())
+    return {
+        "save_added_ms": with_ms - without_ms,
+        "save_vs_unwatched": with_ms / without_ms,
+        "save_added_queries": queries[Order] - queries[UnwatchedOrder],
+    }
+
+
+def measure_drain(connection: Connection, sync: Sync, change: LiteralString, *, emits: bool) -> float:
+    """Return the rows a second at which an UPDATE of every order is drained."""
+    [(before,)] = connection.execute("SELECT count(*) FROM outbox_events")
+    rows = connection.execute("UPDATE shop_order SET " + change).rowcount
+    began = time.perf_counter()
+    Drain(sync.source, raises=True).run()
+    seconds = time.perf_counter() - began
+    [(after,)] = connection.execute("SELECT count(*) FROM outbox_events")
+    if after - before != (rows if emits else 0):
+        raise RuntimeError(f"The drain emitted {after - before} events for {rows} rows")
+    return rows / seconds
 
 
 def main(arguments: list[str] | None = None) -> int:
     """Run the benchmark, and return its exit code."""
-    options = build_parser("sync", "The time and memory of catch_up(), and what watch() adds to a save.")
+    options = build_parser(
+        "sync", "The time and memory of catch_up(), the cost of a watched save, and the drain's rate."
+    )
     options.add_argument("--rows", type=int, default=ROWS, help="orders; goals need at least the default")
     options.add_argument("--first-load-rows", type=int, default=FIRST_LOAD_ROWS, help="orders in the first load")
     args = options.parse_args(arguments)
     figures = measure_first_load(args.first_load_rows)
     with start_shop() as (connection, engine, _):
-        plain, watched = sessionmaker(engine), sessionmaker(engine)
-        sync = build_sync(watched)
-        sync.watch()
-
+        sync = build_sync(sessionmaker(engine))
         add_orders(connection, sync, 1, args.rows // 10)
         small_peak_bytes = measure_peak_bytes(sync)
         add_orders(connection, sync, args.rows // 10 + 1, args.rows)
@@ -179,15 +224,9 @@ def main(arguments: list[str] | None = None) -> int:
             "catch_up_peak_mb": peak_bytes / 1e6,
             "memory_vs_a_tenth_of_the_rows": peak_bytes / small_peak_bytes,
         }
-        for name, change in (
-            ("mapped", lambda order, number: setattr(order, "note", f"Note {number}")),
-            ("unmapped", lambda order, number: setattr(order, "views", number + 1)),
-        ):
-            without_ms, with_ms = time_saves(plain, watched, change, min(SAVES, args.rows))
-            figures |= {
-                f"{name}_save_added_ms": with_ms - without_ms,
-                f"{name}_save_vs_unwatched": with_ms / without_ms,
-            }
+        figures["unchanged_rows_per_second"] = measure_drain(connection, sync, "views = views + 1", emits=False)
+        figures["changed_rows_per_second"] = measure_drain(connection, sync, "status = 'paid'", emits=True)
+        figures |= measure_saves(connection, engine, min(SAVES, args.rows))
     full_size = args.rows >= ROWS and args.first_load_rows >= FIRST_LOAD_ROWS
     return report("sync", figures, TARGETS, as_json=args.json, full_size=full_size, limits=LIMITS)
 

@@ -13,14 +13,14 @@ import time
 from collections import Counter, deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from subprocess import Popen
 from typing import Any, Final
 
 import psycopg
-from sqlalchemy import update
 
 from benchmarks.harness import AtMost, Target, build_parser, report
 from benchmarks.infrastructure import Testbed, start_testbed
-from benchmarks.sync_batches_app import ROWS_PER_REQUEST, Base, Order, Product, build_sync
+from benchmarks.sync_batches_app import ROWS_PER_REQUEST, Base, build_sync
 from tests.support.mock_apis.server import MockApi, Request, Response
 
 ROWS: Final = 10_000
@@ -33,7 +33,8 @@ _REQUESTS_PER_SECOND: Final = 2
 _REJECTED_EVERY: Final = 50
 _ORDER_INTERVAL_SECONDS: Final = 10
 _TIMEOUT_SECONDS: Final = 1200
-_UNFINISHED_SQL: Final = """SELECT EXISTS (SELECT FROM outbox_events WHERE routed_at IS NULL)
+_UNFINISHED_SQL: Final = """SELECT EXISTS (SELECT FROM outbox_sync_changes)
+    OR EXISTS (SELECT FROM outbox_events WHERE routed_at IS NULL)
     OR EXISTS (SELECT FROM outbox_event_deliveries WHERE status <> 'FAILED' AND sent_at IS NULL)"""
 _STATUSES_SQL: Final = (
     """SELECT status, count(*) FROM outbox_event_deliveries WHERE entity_type = 'product' GROUP BY 1"""
@@ -88,7 +89,7 @@ class LimitedApi(MockApi):
 
 
 @contextmanager
-def run_worker(testbed: Testbed, api: LimitedApi, batch_size: int, rate_per_second: float) -> Iterator[None]:
+def run_worker(testbed: Testbed, api: LimitedApi, batch_size: int, rate_per_second: float) -> Iterator[Popen[bytes]]:
     """Run ``outbox-mail run`` with the shop's destination."""
     file = testbed.folder / "destinations.toml"
     file.write_text(
@@ -97,8 +98,8 @@ def run_worker(testbed: Testbed, api: LimitedApi, batch_size: int, rate_per_seco
         + (f"rate_per_second = {rate_per_second}\n" if rate_per_second else "")
     )
     environment = testbed.environment(OUTBOX_MAIL_DESTINATIONS=str(file), SHOP_BATCH_SIZE=str(batch_size))
-    with testbed.running([sys.executable, "-m", "relay.standalone"], environment):
-        yield
+    with testbed.running([sys.executable, "-m", "relay.standalone"], environment) as worker:
+        yield worker
 
 
 def wait_until_final(connection: Connection, place_order: Any = None) -> None:
@@ -113,25 +114,27 @@ def wait_until_final(connection: Connection, place_order: Any = None) -> None:
         time.sleep(0.25)
 
 
-def measure(testbed: Testbed, connection: Connection, api: LimitedApi, rows: int, rate: float) -> dict[str, float]:
-    """Change the prices with batches and then without, and return the figures."""
+def add_synced_products(testbed: Testbed, connection: Connection, rows: int) -> None:
+    """Create the shop's tables and triggers, with products that are in step with their records."""
     sync, sessions = build_sync(testbed.postgres.url, ROWS_PER_REQUEST)
     Base.metadata.create_all(sessions.kw["bind"])
     connection.execute("INSERT INTO shop_product SELECT n, 100 FROM generate_series(0, %s) n", [rows])
     connection.execute("""INSERT INTO outbox_event_remote_ids (entity_type, entity_id, destination, remote_id, seq)
         SELECT 'product', id, 'erp', id, 0 FROM shop_product""")
-    sync.catch_up()  # This stores that the records are in step.
-    sync.watch()
+    sync.catch_up()
+    sessions.kw["bind"].dispose()
+
+
+def measure(testbed: Testbed, connection: Connection, api: LimitedApi, rows: int, rate: float) -> dict[str, float]:
+    """Change the prices with batches and then without, and return the figures."""
+    add_synced_products(testbed, connection, rows)
     placed_at: dict[int, float] = {}
 
     def change_prices(count: int) -> None:
-        with sessions.begin() as session:
-            session.execute(update(Product).where(Product.id.between(1, count)).values(cents=Product.cents + 1))
-            sync.changed(session, "product", range(1, count + 1))
+        connection.execute("UPDATE shop_product SET cents = cents + 1 WHERE id BETWEEN 1 AND %s", [count])
 
     def place_order() -> None:
-        with sessions.begin() as session:
-            session.add(Order(id=len(placed_at) + 1, product_id=0))
+        connection.execute("INSERT INTO shop_order VALUES (%s, 0)", [len(placed_at) + 1])
         placed_at[len(placed_at) + 1] = time.monotonic()
 
     with run_worker(testbed, api, ROWS_PER_REQUEST, rate):
@@ -153,7 +156,6 @@ def measure(testbed: Testbed, connection: Connection, api: LimitedApi, rows: int
     change_prices(rows // 10)
     with run_worker(testbed, api, 1, 0):
         wait_until_final(connection)
-    sessions.kw["bind"].dispose()
     return {
         "requests": counts["prices"],
         "final_seconds": final_seconds,

@@ -181,7 +181,7 @@ class RecordFinder:
         if state.record.origin is Origin.ADOPTED:
             raise build_rejection(
                 "sync_record_not_linked",
-                f"{key} was first saved inside receiving(), but has no record. Call link() to name its record, "
+                f"{key} was changed inside receiving(), but has no record. Call link() to name its record, "
                 "or repair() to create one",
             )
         return None

@@ -35,17 +35,21 @@ class RowCalls:
     def __init__(self, source: Source) -> None:
         self._source, self._orm = source, source.orm
 
-    def start_receiving(self, handle: Any, kind: Kind, row_id: Any) -> RowBefore:
-        """Lock a row, and return it with what the sync knows of it."""
+    def start_receiving(self, handle: Any, kind: Kind, row_id: Any) -> RowBefore | None:
+        """Lock a row, and return it with what the sync knows of it. On SQLite, where nothing is sent, return None."""
         self._orm.flush(handle)
+        if not self._orm.is_postgresql(handle):
+            return None
         store, key = Store(handle, self._source.destination), self._lock_row(handle, kind, row_id).key
         # A change that the row shows must be pending or noted, so the row is read last.
         pending, state = self._read_pending(store, key), _read_state(store, key)
         return RowBefore(self._lock_row(handle, kind, row_id), state, pending)
 
-    def finish_receiving(self, handle: Any, kind: Kind, before: RowBefore) -> None:
+    def finish_receiving(self, handle: Any, kind: Kind, before: RowBefore | None) -> None:
         """Emit the event which says that the destination already has what the block has changed."""
         self._orm.flush(handle)
+        if before is None:
+            return
         store, key = Store(handle, self._source.destination), before.row.key
         after = self._load(handle, kind, key.reference)
         if after is None:

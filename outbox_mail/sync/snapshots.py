@@ -1,6 +1,6 @@
 """Reads rows together with their states, so that a state reflects exactly the received changes that its row has."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from outbox_mail.sync import changes
@@ -23,7 +23,11 @@ class Snapshot(NamedTuple):
 
 def lock_snapshots(source: Source, store: Store, keys: Collection[Key]) -> dict[Key, Snapshot]:
     """Lock the rows' entries, and return snapshots whose states also reflect the changes that await the drain."""
-    snapshots = lock_noted_rows(source, store, keys)
+    return add_pending_changes(source, store, lock_noted_rows(source, store, keys))
+
+
+def add_pending_changes(source: Source, store: Store, snapshots: Mapping[Key, Snapshot]) -> dict[Key, Snapshot]:
+    """Return the snapshots after the changes that await the drain, and with a baseline for each record."""
     # Any other change shows in the row itself.
     doubtful = [key for key, (row, state, _) in snapshots.items() if not row.exists or lacks_baseline(state)]
     pending = changes.read_pending(store, {key: source.get_change_account(key) for key in doubtful})

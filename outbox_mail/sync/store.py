@@ -3,13 +3,14 @@
 import json
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from outbox_mail.constants import OPERATOR_ACTION_CODES, REPLACED_AFTER_SKIP
 from outbox_mail.errors import ConfigurationError, find_migration_advice
 from outbox_mail.events.remote_ids import DELETED, build_forgotten_at_sql
-from outbox_mail.events.statuses import EventStatus, get_event_statuses
+from outbox_mail.events.statuses import EventStatus, build_event_status_query, fetch_event_statuses
 from outbox_mail.outbox.accounts import format_full_name
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.own_names import to_stored_name
@@ -188,13 +189,10 @@ class Store:
             entities_by_account[key.account].append((key.kind, key.reference))
         statuses = {}
         for account, entities in entities_by_account.items():
-            for status in get_event_statuses(
-                self.handle,
-                entities=entities,
-                destination=self.destination,
-                account=account or NO_ACCOUNT,
-                latest=True,
-            ):
+            query = build_event_status_query(
+                entities=entities, destination=self.destination, account=account or NO_ACCOUNT, latest=True
+            )
+            for status in fetch_event_statuses(self.handle, replace(query, includes_changes=False)):
                 statuses[Key(status.entity[0], str(status.entity[1]), account)] = status
         return statuses
 

@@ -4,6 +4,7 @@ import inspect
 import re
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
+from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
@@ -14,7 +15,7 @@ from outbox_mail.events.request import build_event_row
 from outbox_mail.outbox.own_names import Account
 from outbox_mail.outbox.write.current_account import NO_ACCOUNT, NoAccount
 from outbox_mail.sync.api import Api, defines_method
-from outbox_mail.sync.capture.installation import install_triggers, is_migrated, restore_triggers
+from outbox_mail.sync.capture.installation import install_after_migrations, install_triggers, restore_triggers
 from outbox_mail.sync.kinds import Kind
 from outbox_mail.sync.orm import AppContext, Orm
 from outbox_mail.sync.preview.result import Preview
@@ -88,7 +89,7 @@ class Sync:
         Call it when the application starts. In Django, do so in ``AppConfig.ready()``. It makes no query.
         """
         if not self._is_watching:
-            self.source.orm.call_after_migrations(self._install_if_migrated)
+            self.source.orm.call_after_migrations(partial(install_after_migrations, self.source))
             self._is_watching = True
 
     def install(self, handle: Any) -> None:
@@ -96,7 +97,7 @@ class Sync:
 
         Call it after your Alembic migrations. If a table lacked its triggers, and its kind has been synced, workers
         then compare all of the kind's rows. Workers, ``catch_up()`` and ``run_sync()`` also create missing triggers,
-        if the application's role may.
+        if the application's role may. On SQLite, it does nothing.
 
         Args:
             handle: A SQLAlchemy session or connection, or a Django connection, whose role owns the tables.
@@ -105,7 +106,8 @@ class Sync:
             ConfigurationError: A table stayed locked for 2 seconds, or cannot be watched. Nothing is changed.
         """
         self.source.orm.flush(handle)
-        install_triggers(self.source, handle)
+        if self.source.orm.is_postgresql(handle):
+            install_triggers(self.source, handle)
 
     @contextmanager
     def receiving(self, handle: Any, kind: str, id: Any) -> Iterator[None]:  # noqa: A002 - the usual name
@@ -284,10 +286,6 @@ class Sync:
         """
         _require_kind(kind, ids)
         return Preview(PreviewScan(self.source, self.api, kind, ids, account, is_repair=repair).run, progress)
-
-    def _install_if_migrated(self, handle: Any) -> None:
-        if is_migrated(handle):
-            self.install(handle)
 
 
 def _require_kind(kind: str | None, ids: Iterable[Any] | None) -> None:

@@ -209,6 +209,12 @@ class ErpShop:
                 session.delete(session.get(MODELS[kind], id_))
                 session.flush()
 
+    def execute_unwatched(self, sql: str, parameters: Any = None) -> None:
+        """Run a statement that no trigger sees, as logical replication does."""
+        with self.connection.transaction():
+            self.connection.execute("SET LOCAL session_replication_role = replica")
+            self.connection.execute(sql, parameters)
+
     def pay(self, order_id: int, cents: int) -> None:
         with self.sessions.begin() as session:
             session.add(Payment(order_id=order_id, cents=cents))
@@ -221,7 +227,7 @@ class ErpShop:
     def add_shared_products(self, ids: range) -> None:
         """Create products in both the shop and the ERP, without events."""
         for id_ in ids:
-            self.connection.execute("INSERT INTO shop_product VALUES (%s, 'A name', false, 0)", [id_])
+            self.execute_unwatched("INSERT INTO shop_product VALUES (%s, 'A name', false, 0)", [id_])
             self.erp.add("products", reference=str(id_), name="A name", stock=0)
 
     def get_record(self, kind: str, id_: int) -> Record:

@@ -26,6 +26,8 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_database, build_event_delivery
 from outbox_mail.settings import Settings
 from outbox_mail.sync import Api, Kind, Ref, Sync
+from outbox_mail.sync.capture.drain import Drain
+from outbox_mail.sync.capture.installation import restore_triggers
 from tests.support.command_runner import CommandResult
 from tests.support.commands import InProcessRunner
 from tests.support.handles import driver_url
@@ -138,7 +140,7 @@ class Shop:
         account = (lambda row: row.account) if has_accounts else None
         kinds = [Kind(kind, model, describe, account=account) for kind, model in MODELS.items()]
         self.sync = Sync(sync_name or name, type("ShopErp", (Erp,), {"shop": self}), kinds, sessions=self.sessions)
-        self.sync.watch()
+        restore_triggers(self.sync.source)
         sys.modules["stored_sync_app"].erp = self.sync
         events = events or f'"sync.{name}.*"'
         self.file.write_text(
@@ -159,10 +161,15 @@ class Shop:
             for name, value in values.items():
                 setattr(row, name, value)
             session.add(row)
+        self.drain()
 
     def delete(self, kind: str, id_: str) -> None:
         with self.sessions.begin() as session:
             session.delete(session.get(MODELS[kind], id_))
+        self.drain()
+
+    def drain(self) -> None:
+        Drain(self.sync.source, raises=True).run()
 
     def add_record(self, kind: str, **fields: Any) -> str:
         id_ = f"R{len(self.records) + 1}"
@@ -170,6 +177,7 @@ class Shop:
         return id_
 
     def route(self) -> None:
+        self.drain()
         with self._relay.connection() as relay:
             route_events(relay, self._configs)
 

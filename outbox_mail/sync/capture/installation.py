@@ -62,20 +62,15 @@ _REPORT_UNWATCHED_SQL: Final = f"""
     FROM unnest(CAST(%(tables)s AS text[])) AS tables (name) WHERE name NOT IN (SELECT value FROM reported)"""
 
 
-def is_migrated(handle: Any) -> bool:
-    """Return whether the outbox has its table of changes. The application's tables may be created first."""
-    return bool(make_statement_runner(handle)(Statement(_IS_MIGRATED_SQL, {}))[0][0])
-
-
 def install_triggers(source: Source, handle: Any) -> None:
     """Create the missing triggers and drop the obsolete ones, or raise ``ConfigurationError`` and change nothing."""
-    store = Store(handle, source.destination)
-    store.check_access()
-    gaps, obsolete = list(find_gaps(source, handle)), find_obsolete_triggers(source, handle)
-    statements = [f"DROP TRIGGER IF EXISTS {quote(each.name, '"')} ON {each.table.to_sql()}" for each in obsolete]
-    _alter(source, handle, gaps, ChangeType.COMPARED, {each.table for each in obsolete}, statements)
-    paths = [f"{each.kind} {path}" for each in source.watches for path in (each.path, EVERY_ROW)]
-    store.execute(_DELETE_OBSOLETE_SQL, paths=encode_array(paths))
+    _install(source, handle, list(find_gaps(source, handle)))
+
+
+def install_after_migrations(source: Source, handle: Any) -> None:
+    """Install what can be installed. The outbox may be migrated later, and the first tenant may not exist yet."""
+    if make_statement_runner(handle)(Statement(_IS_MIGRATED_SQL, {}))[0][0]:
+        _install(source, handle, [gap for gap in find_gaps(source, handle) if not gap.obstacle])
 
 
 def restore_triggers(source: Source, change_type: ChangeType = ChangeType.COMPARED) -> list[ConfigurationError]:
@@ -100,6 +95,16 @@ def restore_triggers(source: Source, change_type: ChangeType = ChangeType.COMPAR
     with source.orm.begin() as handle:
         Store(handle, source.destination).execute(_REPORT_UNWATCHED_SQL, tables=encode_array(list(errors)))
     return list(errors.values())
+
+
+def _install(source: Source, handle: Any, gaps: Sequence[Gap]) -> None:
+    store = Store(handle, source.destination)
+    store.check_access()
+    obsolete = find_obsolete_triggers(source, handle)
+    statements = [f"DROP TRIGGER IF EXISTS {quote(each.name, '"')} ON {each.table.to_sql()}" for each in obsolete]
+    _alter(source, handle, gaps, ChangeType.COMPARED, {each.table for each in obsolete}, statements)
+    paths = [f"{each.kind} {path}" for each in source.watches for path in (each.path, EVERY_ROW)]
+    store.execute(_DELETE_OBSOLETE_SQL, paths=encode_array(paths))
 
 
 def _alter(

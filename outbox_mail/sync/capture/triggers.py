@@ -62,6 +62,8 @@ class _FoundTable(NamedTuple):
     is_table: bool
     has_row_security: bool
     trigger_names: list[str]
+    is_shared: bool
+    """Whether it is in the public schema or in the model's own, and so in no account's."""
 
 
 def find_gaps(source: Source, handle: Any) -> Iterator[Gap]:
@@ -99,7 +101,10 @@ def _find_tables(source: Source, handle: Any, watch: Watch) -> list[_FoundTable]
     is_by_schema = source.get_account_source(source.kinds[watch.kind]) == BY_SCHEMA
     parameters = {"name": table.name, "column": watch.column.name, "table": "" if is_by_schema else table.to_regclass()}
     found = make_statement_runner(handle)(Statement(_FIND_TABLES_SQL, parameters, uses_search_path=True))
-    return [_FoundTable(Table(schema, name), *rest) for schema, name, *rest in found]
+    return [
+        _FoundTable(Table(schema, name), is_table, has_row_security, names, schema in {"public", table.schema})
+        for schema, name, is_table, has_row_security, names in found
+    ]
 
 
 def _find_obstacle(source: Source, watch: Watch, table: _FoundTable, found: list[_FoundTable]) -> str | None:
@@ -107,20 +112,16 @@ def _find_obstacle(source: Source, watch: Watch, table: _FoundTable, found: list
         return f"{table.table} is a view or a foreign table. Map a model to the table that has its rows"
     kind = source.kinds[watch.kind]
     is_own_table = not watch.joins and watch.column == source.orm.list_keys(kind)[0]
-    if is_own_table and source.get_account_source(kind) == BY_SCHEMA and all(_is_shared(watch, x) for x in found):
+    if is_own_table and source.get_account_source(kind) == BY_SCHEMA and all(each.is_shared for each in found):
         advice = "With row-level security, pass account_setting. If the rows have no account, pass account=NO_ACCOUNT"
         return f"No account has a schema with the table of {kind.name}. {advice}"
     return None
 
 
-def _is_shared(watch: Watch, found: _FoundTable) -> bool:
-    return found.table.schema in {"public", watch.column.table.schema}
-
-
 def _choose_account_source(source: Source, watch: Watch, found: _FoundTable, operation: str) -> str:
     """Return where the trigger finds a change's account. A table that accounts share concerns all of them."""
     account_source = source.get_account_source(source.kinds[watch.kind])
-    if account_source == BY_SCHEMA and _is_shared(watch, found):
+    if account_source == BY_SCHEMA and found.is_shared:
         return EVERY_ACCOUNT if watch.joins else ""
     is_by_setting = account_source not in {"", BY_SCHEMA}
     if is_by_setting and (operation == "TRUNCATE" or (watch.joins and not found.has_row_security)):

@@ -6,11 +6,11 @@ from typing import Final, NamedTuple
 
 from outbox_mail.events.remote_ids import STALE_CODE
 from outbox_mail.events.statuses import EventStatus
-from outbox_mail.sync.noted_changes import apply_note, apply_notes, assume_baseline, is_behind, is_given_up
+from outbox_mail.sync.noted_changes import apply_note, apply_notes, is_behind, is_given_up
 from outbox_mail.sync.notes import Note, Reason
 from outbox_mail.sync.rows import Key, Row
 from outbox_mail.sync.scan_selection import may_be_behind
-from outbox_mail.sync.snapshots import Snapshot
+from outbox_mail.sync.snapshots import Snapshot, add_pending_changes
 from outbox_mail.sync.source import Source
 from outbox_mail.sync.state import StoredId, SyncState
 from outbox_mail.sync.store import Entry, Store, is_dismissed, is_on_its_way
@@ -55,10 +55,11 @@ def read_candidates(
         notes = store.read_notes({key: entry.state.notes.sequence for key, entry in entries.items()})
         rows = source.load_keys(handle, keys)
         repaired = select_repairs(store, list(rows.values())) if select_repairs else ()
+        noted = {key: Snapshot(rows[key], apply_notes(each.state, notes[key]), each) for key, each in entries.items()}
+        snapshots = add_pending_changes(source, store, noted)
     candidates = {}
-    for key, entry in entries.items():
-        row, status = rows[key], statuses.get(key)
-        state = assume_baseline(apply_notes(entry.state, notes[key]), row)
+    for key, (row, state, entry) in snapshots.items():
+        status = statuses.get(key)
         # The preview describes the time after any wait for a search to show a new record.
         candidate = Candidate(Snapshot(row, state, entry._replace(read_at=math.inf)), status, is_on_its_way(status))
         if key in repaired or candidate.is_replayed:

@@ -32,7 +32,7 @@ def test_catch_up_retries_a_dead_letter_only_if_its_row_has_changed(shop: LocalS
     shop.deliver()
 
     assert shop.sync.catch_up() == SyncCounts(checked=1, skipped=1)
-    shop.connection.execute("UPDATE shop_customer SET name = 'Ada'")
+    shop.execute_unwatched("UPDATE shop_customer SET name = 'Ada'")
     assert shop.sync.catch_up() == SyncCounts(checked=1, emitted=1)
     assert shop.deliver() == []
 
@@ -159,7 +159,7 @@ def test_decision_outlives_retention_until_the_row_changes(shop: LocalShop, acti
         shop.apply_retention()
         assert shop.count_events("customer", 7) == 0
 
-    shop.connection.execute("UPDATE shop_customer SET name = 'Ada'")
+    shop.execute_unwatched("UPDATE shop_customer SET name = 'Ada'")
     assert shop.sync.catch_up().emitted == 1
     assert shop.deliver() == []
     assert shop.read_records() == shop.read_rows()

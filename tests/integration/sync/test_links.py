@@ -7,6 +7,8 @@ from outbox_mail.constants import Priority
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.outbox.relay_queries import take_due_rows
 from outbox_mail.sync import Ref, Sync
+from outbox_mail.sync.capture.drain import Drain
+from outbox_mail.sync.capture.installation import restore_triggers
 from tests.support.erp_shop import KINDS, Customer, Erp, Product, format_destination
 from tests.support.local_erp_shop import MODULE, LocalShop, RecordingErp, shop
 from tests.support.mock_apis.rest_erp import INCOMPLETE_NAME
@@ -148,7 +150,7 @@ def test_accounts_order_writes_its_missing_customer_to_the_same_account(shop: Lo
     kinds = [replace(KINDS[name], account=lambda row: Account(row.tenant)) for name in ("customer", "order")]
     destinations = format_destination("erp", shop.erp, f"{MODULE}:erp") + "per_account = true\n"
     shop.deploy(*kinds, api=AccountErp, destinations=destinations)
-    shop.connection.execute("INSERT INTO shop_customer (id, name, tenant) VALUES (7, 'Ada', 'oak')")
+    shop.execute_unwatched("INSERT INTO shop_customer (id, name, tenant) VALUES (7, 'Ada', 'oak')")
 
     shop.save("order", 42, customer_id=7, tenant="oak")
 
@@ -165,11 +167,12 @@ def test_crm_without_products_recovers_from_a_failed_request_and_leaves_the_erp_
     crm.intercept("POST", "orders", lambda _: Response(500))
     kinds = [KINDS["customer"], replace(KINDS["order"], fields=describe)]
     shop.calls.crm = Sync("crm", Erp, kinds, sessions=shop.sessions)
-    shop.calls.crm.watch()
+    restore_triggers(shop.calls.crm.source)
     tables = [format_destination(name, api, f"{MODULE}:{name}") for name, api in [("erp", shop.erp), ("crm", crm)]]
     shop.deploy(destinations="".join(tables))
 
     shop.place_first_order()
+    Drain(shop.calls.crm.source).run()
 
     assert shop.deliver() == []
     assert len(crm.find("orders", 42)) == 1

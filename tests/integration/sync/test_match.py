@@ -287,12 +287,13 @@ def test_archived_record_of_a_deleted_row_is_not_taken(shop: LocalShop) -> None:
     assert shop.deliver() == ["product sync_record_taken"]
 
 
-def test_update_that_is_a_rows_first_event_reaches_its_matched_record(shop: LocalShop) -> None:
-    shop.connection.execute("INSERT INTO shop_customer (id, name, email) VALUES (7, 'Ada', %s)", [ADA])
+def test_matched_record_receives_what_changed_after_the_rows_first_event(shop: LocalShop) -> None:
+    shop.execute_unwatched("INSERT INTO shop_customer (id, name, email) VALUES (7, 'Ada', %s)", [ADA])
     deploy(shop)
     id_ = add_customer(shop.erp, email=ADA)
     before = deepcopy(shop.erp.tables["customers"][id_])
 
+    shop.save("customer", 7, name="Ada Lovelace")
     shop.save("customer", 7, phone="1")
 
     assert shop.deliver() == []

@@ -266,7 +266,7 @@ def test_previous_shops_order_is_not_overwritten_invoiced_or_deleted(shop: Local
 def test_deleting_a_row_that_was_never_synced_leaves_a_strangers_record(shop: LocalShop) -> None:
     deploy(shop, 1)
     add_customer(shop.erp, reference="7")
-    shop.connection.execute("INSERT INTO shop_customer (id, name) VALUES (7, 'Ada')")
+    shop.execute_unwatched("INSERT INTO shop_customer (id, name) VALUES (7, 'Ada')")
 
     shop.delete("customer", 7)
 

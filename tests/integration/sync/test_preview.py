@@ -98,14 +98,14 @@ def test_waiting_events_and_unreported_changes(previewed):
     assert previewed.deliver() == []
     previewed.edit_record("order", 42, status="shipped")
     previewed.save("order", 42, note="Ring twice")
-    previewed.connection.execute("UPDATE shop_customer SET name = 'Unreported' WHERE id = 1")
+    previewed.execute_unwatched("UPDATE shop_customer SET name = 'Unreported' WHERE id = 1")
     previewed.edit_record("customer", 2, name="Same")
     previewed.save("customer", 2, name="Same")
     previewed.remove_record("customer", 3)
     previewed.save("customer", 3, name="Gone")
     previewed.delete("customer", 4)
     previewed.delete("customer", 5)
-    previewed.connection.execute("DELETE FROM shop_customer WHERE id = 6")
+    previewed.execute_unwatched("DELETE FROM shop_customer WHERE id = 6")
     previewed.save("customer", 8)
     previewed.delete("customer", 8)
 
@@ -271,7 +271,7 @@ def test_deletion_without_a_delete_method_is_a_stop(previewed):
 
 @pytest.mark.release
 def test_long_chain_of_links_to_later_rows(previewed):
-    previewed.connection.execute("INSERT INTO shop_customer (id, name) SELECT n, 'A' FROM generate_series(1, 250) n")
+    previewed.execute_unwatched("INSERT INTO shop_customer (id, name) SELECT n, 'A' FROM generate_series(1, 250) n")
     kind = replace(KINDS["customer"], fields=lambda row: {"next": Ref("customer", (row.id + 1) % 251 or None)})
     previewed.deploy(kind)
 

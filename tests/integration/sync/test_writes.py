@@ -134,14 +134,14 @@ def test_change_that_is_undone_in_its_own_transaction_is_not_written(shop: Local
 
 def test_field_is_written_again_after_a_lost_response(shop: LocalShop) -> None:
     shop.deploy_with_first_order()
-    shop.connection.execute("UPDATE shop_customer SET name = 'Ada'")
+    shop.execute_unwatched("UPDATE shop_customer SET name = 'Ada'")
     shop.sync.catch_up()
     shop.erp.lose_response("PATCH", "customers")
     shop.attempt_each()
     assert shop.get_record("customer", 7)["name"] == "Ada"
 
     # No note reports this, so only the mark that preceded the write shows that the record may differ.
-    shop.connection.execute("UPDATE shop_customer SET name = 'A name'")
+    shop.execute_unwatched("UPDATE shop_customer SET name = 'A name'")
 
     assert shop.deliver() == []
     assert shop.get_record("customer", 7)["name"] == "A name"
@@ -355,9 +355,9 @@ def test_deletion_is_a_dead_letter_if_the_api_cannot_delete(shop: LocalShop) -> 
     assert shop.sync.catch_up().emitted == 0
 
 
-def test_row_that_is_merely_missing_keeps_its_record_until_its_deletion_is_reported(shop: LocalShop) -> None:
+def test_row_that_is_merely_missing_keeps_its_record(shop: LocalShop) -> None:
     shop.deploy_with_first_order()
-    shop.connection.execute("DELETE FROM shop_line; DELETE FROM shop_order")
+    shop.execute_unwatched("DELETE FROM shop_line; DELETE FROM shop_order")
 
     assert shop.sync.catch_up().emitted == 1
     assert shop.deliver() == ["order sync_row_not_found"]
@@ -366,16 +366,15 @@ def test_row_that_is_merely_missing_keeps_its_record_until_its_deletion_is_repor
     assert shop.deliver() == ["order sync_row_not_found"]
     assert shop.erp.requests == []
 
-    with shop.sessions.begin() as session:
-        shop.sync.deleted(session, "order", [42])
-    assert shop.deliver() == []
-    assert shop.erp.tables["orders"] == {}
+    shop.decide("discard", "order", 42)
+    assert shop.sync.catch_up().emitted == 0
+    assert len(shop.erp.tables["orders"]) == 1
 
 
 def test_received_deletion_makes_no_request(shop: LocalShop) -> None:
     shop.deploy_with_first_order()
 
-    with shop.sessions.begin() as session, shop.sync.receiving(session):
+    with shop.sessions.begin() as session, shop.sync.receiving(session, "order", 42):
         session.delete(session.get(Order, 42))
 
     assert shop.deliver() == []

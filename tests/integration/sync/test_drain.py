@@ -1,0 +1,255 @@
+"""The drain turns recorded changes into events, however far behind the application and the workers it is."""
+
+from dataclasses import replace
+
+import psycopg
+import pytest
+from sqlalchemy import text
+
+from outbox_mail import Priority
+from outbox_mail.sync import changes
+from outbox_mail.sync.capture import drain
+from outbox_mail.sync.capture.drain import Drain
+from outbox_mail.sync.store import Store
+from tests.support.erp_matching import build_kinds
+from tests.support.erp_shop import KINDS, BulkErp, Customer, Order
+from tests.support.local_erp_shop import LocalShop, shop
+
+__all__ = ["shop"]
+
+
+def deploy_without_drain(shop: LocalShop, *kinds) -> None:
+    shop.deploy_with_first_order(*kinds)
+    shop.drains_at_commit = False
+
+
+def catch_up_with_changes(shop: LocalShop) -> list[str]:
+    shop.drain()
+    return shop.deliver()
+
+
+def store_earlier_id(shop: LocalShop, remote_id: int) -> None:
+    """Give customer 7 the id that an API function stored before there was a Sync."""
+    sql = """INSERT INTO outbox_event_remote_ids (entity_type, entity_id, destination, remote_id, seq)
+        VALUES ('customer', '7', 'erp', %s, 0)"""
+    shop.connection.execute(sql, [remote_id])
+
+
+def count_changes(shop: LocalShop, condition: str = "true") -> int:
+    return shop.connection.execute(f"SELECT count(*) FROM outbox_sync_changes WHERE {condition}").fetchone()[0]
+
+
+def test_many_saves_of_a_row_get_one_event_and_unmapped_ones_get_none(shop: LocalShop) -> None:
+    deploy_without_drain(shop)
+    for number in range(3):
+        shop.save("customer", 7, login_count=number + 1)
+        shop.save("order", 42, note=str(number), lines=[(1, 2)])
+
+    assert catch_up_with_changes(shop) == []
+    assert (shop.count_events("customer", 7), shop.count_events("order", 42)) == (1, 2)
+    assert shop.erp.list_updates() == [{"note": "2"}]
+
+
+def test_value_that_a_worker_has_read_before_the_drain_is_undone(shop: LocalShop) -> None:
+    deploy_without_drain(shop)
+    shop.save("customer", 7, name="Ada")
+    shop.drain()
+    shop.save("customer", 7, name="Grace")
+    shop.attempt("customer", 7)
+    assert shop.get_record("customer", 7)["name"] == "Grace"
+
+    shop.save("customer", 7, name="Ada")
+
+    assert catch_up_with_changes(shop) == []
+    assert shop.get_record("customer", 7)["name"] == "Ada"
+
+
+def test_worker_that_finds_an_undrained_deletion_deletes_the_record(shop: LocalShop) -> None:
+    deploy_without_drain(shop)
+    shop.save("order", 42, note="Gift")
+    shop.drain()
+    shop.delete("order", 42)
+
+    shop.attempt("order", 42)
+
+    assert shop.erp.tables["orders"] == {}
+    assert catch_up_with_changes(shop) == []
+
+
+def test_row_that_comes_and_goes_between_two_drains_gets_no_event(shop: LocalShop) -> None:
+    deploy_without_drain(shop)
+    shop.save("customer", 8)
+    shop.delete("customer", 8)
+
+    assert catch_up_with_changes(shop) == []
+    assert shop.count_events("customer", 8) == 0
+
+
+def test_row_that_is_deleted_while_its_first_load_waits_is_no_dead_letter(shop: LocalShop) -> None:
+    shop.connection.execute("INSERT INTO shop_customer (id, name, tenant) VALUES (7, 'Ada', 'oak')")
+    shop.deploy(replace(KINDS["customer"], account=lambda row: row.tenant))
+    assert shop.sync.catch_up().emitted == 1
+
+    shop.delete("customer", 7)
+
+    assert shop.deliver() == []
+    assert shop.erp.list_writes() == []
+
+
+def test_unchanged_dead_letter_is_left_alone(shop: LocalShop) -> None:
+    shop.deploy()
+    shop.save("customer", 7, name="")
+    assert shop.deliver() == ["customer http_422"]
+
+    shop.save("customer", 7, login_count=1)
+
+    assert shop.count_events("customer", 7) == 1
+
+
+def test_undrained_change_is_not_absorbed_by_a_baseline(shop: LocalShop) -> None:
+    shop.connection.execute("INSERT INTO shop_customer (id, name) VALUES (7, 'Ada')")
+    shop.deploy()
+    shop.drains_at_commit = False
+    store_earlier_id(shop, shop.erp.add("customers", reference="7", name="Ada"))
+    shop.save("customer", 7, name="Grace")
+
+    shop.sync.catch_up()
+
+    assert catch_up_with_changes(shop) == []
+    assert shop.get_record("customer", 7)["name"] == "Grace"
+
+
+def test_changes_beyond_a_transactions_first_thousand_take_turns_with_a_new_order(shop: LocalShop) -> None:
+    deploy_without_drain(shop, replace(KINDS["product"], priority="normal"))
+    with shop.connection.transaction():
+        for first in (100, 1100, 2100):
+            shop.connection.execute(f"INSERT INTO shop_product SELECT generate_series({first}, {first + 999}), 'Tea'")
+    assert count_changes(shop, "is_bulk") == 2000
+    assert not Drain(shop.sync.source).run(0)
+    shop.save("order", 43, customer_id=7)
+
+    for _ in range(2):
+        assert not Drain(shop.sync.source).run(0)
+
+    assert shop.count_events("order", 43) == 1
+    assert count_changes(shop, "is_bulk") == count_changes(shop) == 500
+    sql = "SELECT priority, count(*) FROM outbox_events WHERE entity_type = 'product' AND entity_id <> '1' GROUP BY 1"
+    assert dict(shop.connection.execute(sql).fetchall()) == {Priority.NORMAL: 1000, Priority.BULK: 1500}
+
+
+def test_row_that_the_application_has_locked_holds_up_no_other(shop: LocalShop) -> None:
+    deploy_without_drain(shop)
+    shop.save_all("customer", {id_: {"name": "Ada"} for id_ in range(5, 10)})
+
+    with shop.sessions.begin() as session:
+        shop.sync.link(session, "customer", 7, shop.get_record("customer", 7)["id"])
+        shop.drain()
+        assert [shop.count_events("customer", id_) for id_ in (5, 6, 8, 9)] == [1] * 4
+        assert count_changes(shop) == 1
+
+    shop.connection.execute("UPDATE outbox_sync_changes SET due_at = now()")
+    assert catch_up_with_changes(shop) == []
+    assert shop.get_record("customer", 7)["name"] == "Ada"
+
+
+def test_failure_keeps_its_changes_and_holds_up_no_other_kind(shop: LocalShop, monkeypatch, caplog) -> None:
+    def emit_unless_customer(source, store, group, taken):
+        emit(source, store, group, taken)
+        if group.kind == "customer":
+            raise RuntimeError("ada@example.com")
+
+    deploy_without_drain(shop)
+    emit = drain.emit_for_changes
+    monkeypatch.setattr(drain, "emit_for_changes", emit_unless_customer)
+    shop.save("customer", 7, name="Ada")
+    shop.save("order", 42, note="Gift")
+
+    assert Drain(shop.sync.source).run()
+
+    assert (shop.count_events("customer", 7), shop.count_events("order", 42)) == (1, 2)
+    assert count_changes(shop, "due_at > now()") == count_changes(shop) == 1
+    [record] = [each for each in caplog.records if each.message == "sync_drain_failed"]
+    assert (record.kind, record.error, record.reason) == ("customer", "RuntimeError", None)
+
+
+def test_second_drain_leaves_the_work_to_the_first(shop: LocalShop) -> None:
+    deploy_without_drain(shop)
+    shop.save("customer", 7, name="Ada")
+
+    with psycopg.connect(shop.database_url) as other:
+        assert changes.try_lock(Store(other, "erp"))
+        shop.drain()
+
+    assert count_changes(shop, "due_at <= now()") == 1
+
+
+def test_rejection_waits_for_a_change_of_its_transaction_that_is_drained_later(shop: LocalShop) -> None:
+    shop.erp.protects_linked_records = True
+    shop.deploy(*build_kinds(), api=BulkErp)
+    shop.place_first_order()
+    assert shop.deliver() == []
+    shop.drains_at_commit = False
+    shop.delete_all(("order", 42), ("customer", 7))
+    shop.connection.execute("UPDATE outbox_sync_changes SET destination = 'aside' WHERE kind = 'order'")
+    shop.drain()
+    shop.connection.execute("UPDATE outbox_sync_changes SET destination = 'erp'")
+
+    shop.attempt("customer", 7)
+    assert shop.erp.counts["rejected"] == 1
+    shop.drain()
+    shop.attempt("customer", 7)
+
+    assert shop.deliver() == []
+    assert shop.erp.tables["customers"] == {}
+
+
+def test_truncation_reaches_the_parents_but_deletes_no_record(shop: LocalShop) -> None:
+    shop.deploy_with_first_order()
+
+    shop.connection.execute("TRUNCATE shop_line")
+    assert shop.deliver() == []
+    assert shop.get_record("order", 42)["lines"] == []
+
+    shop.connection.execute("TRUNCATE shop_order CASCADE")
+    assert shop.deliver() == ["order sync_row_not_found"]
+    assert len(shop.erp.tables["orders"]) == 1
+
+
+def test_receiving_keeps_an_undrained_change_and_sends_its_changes_to_other_rows(shop: LocalShop) -> None:
+    deploy_without_drain(shop)
+    shop.save("order", 42, note="Gift")
+
+    with shop.sessions.begin() as session:
+        assert shop.sync.find_unsent_fields(session, "order", 42) == {"note"}
+        with shop.sync.receiving(session, "order", 42):
+            session.get(Order, 42).status = "confirmed"
+            session.get(Customer, 7).phone = "1"
+    shop.edit_record("order", 42, status="shipped")
+
+    assert catch_up_with_changes(shop) == []
+    assert sorted(shop.erp.list_updates(), key=str) == [{"note": "Gift"}, {"phone": "1"}]
+
+
+@pytest.mark.parametrize("is_drained", [False, True])
+def test_line_that_another_transaction_changes_during_receiving_is_sent(shop: LocalShop, is_drained: bool) -> None:
+    deploy_without_drain(shop)
+
+    with shop.sessions.begin() as session, shop.sync.receiving(session, "order", 42):
+        session.execute(text("UPDATE shop_order SET status = 'confirmed'"))
+        shop.connection.execute("UPDATE shop_line SET quantity = 9")
+        if is_drained:
+            shop.drain()
+
+    assert catch_up_with_changes(shop) == []
+    assert [line["quantity"] for line in shop.get_record("order", 42)["lines"]] == [9]
+
+
+def test_receiving_writes_nothing_to_a_record_that_was_never_compared(shop: LocalShop) -> None:
+    shop.connection.execute("INSERT INTO shop_customer (id, name) VALUES (7, 'Ada')")
+    shop.deploy()
+    store_earlier_id(shop, shop.erp.add("customers", reference="7", name="The clerk's", phone="1"))
+
+    shop.receive("customer", 7, phone="1")
+
+    assert shop.deliver() == []
+    assert shop.erp.list_writes() == []
