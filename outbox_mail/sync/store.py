@@ -14,7 +14,6 @@ from outbox_mail.events.statuses import EventStatus, build_event_status_query, f
 from outbox_mail.outbox.accounts import format_full_name
 from outbox_mail.outbox.db.locks import AdvisoryLock
 from outbox_mail.outbox.own_names import to_stored_name
-from outbox_mail.outbox.write.current_account import NO_ACCOUNT
 from outbox_mail.outbox.write.drivers import Rows, Statement, make_statement_runner
 from outbox_mail.outbox.write.text_encoding import encode_array
 from outbox_mail.sync.note_reader import build_notes_sql
@@ -190,7 +189,7 @@ class Store:
         statuses = {}
         for account, entities in entities_by_account.items():
             query = build_event_status_query(
-                entities=entities, destination=self.destination, account=account or NO_ACCOUNT, latest=True
+                entities=entities, destination=self.destination, account=account, latest=True
             )
             for status in fetch_event_statuses(self.handle, replace(query, includes_changes=False)):
                 statuses[Key(status.entity[0], str(status.entity[1]), account)] = status
