@@ -1,7 +1,7 @@
 """Keep customers, products, stock levels, and draft sales and invoices in step with the Tryton ERP, over JSON-RPC.
 
-Import this module when the application starts. A row's primary key becomes the record's code or reference in Tryton,
-and must never be reused.
+Import this module before you create the tables, so that they get their triggers. A row's primary key becomes the
+record's code or reference in Tryton, and must never be reused.
 """
 
 import os

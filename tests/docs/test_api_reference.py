@@ -19,7 +19,7 @@ PAGE = Path(__file__).parents[2] / "docs/reference/python.md"
 
 def list_public_functions() -> list[Callable[..., Any]]:
     functions = [email_options, run_sync, Sync, SyncResult.get_row, Api.fetch, Api.search, Api.create, Api.update]
-    functions += [Api.delete, Sync.watch, Sync.changed, Sync.deleted, Sync.receiving, Sync.link]
+    functions += [Api.delete, Sync.watch, Sync.install, Sync.receiving, Sync.link]
     functions += [Sync.catch_up, Sync.repair]
     for name in outbox_mail.__all__:
         export = getattr(outbox_mail, name)

@@ -1,4 +1,4 @@
-"""Every snippet in the guide to syncing runs against a mock ERP."""
+"""Every snippet in the guides to syncing runs against a mock ERP."""
 
 import asyncio
 import os
@@ -7,18 +7,21 @@ import shlex
 import subprocess
 import sys
 from pathlib import Path
+from textwrap import indent
 
 import pytest
+from alembic import command
+from alembic.config import Config
 from sqlalchemy import delete, update
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
-from sqlalchemy.orm import sessionmaker
 
+from outbox_mail import set_current_account_function
 from outbox_mail.sync import Sync
 from tests.support.deployment import Deployment
 from tests.support.mock_apis.example_deployment import SECRETS, redirect_to_mock
 from tests.support.mock_apis.rest_erp import INCOMPLETE_NAME
 from tests.support.sync_guide import (
-    PAGE,
+    PAGES,
     SNIPPETS,
     GuideErp,
     GuideShop,
@@ -57,6 +60,8 @@ class Payment(models.Model):
 class Client(models.Model):
     schema_name = models.TextField()
 """
+DJANGO_MODULE = SNIPPETS["sqlalchemy"].replace(", sessions=Session", "").replace(", Session", "")
+DJANGO_MODULE = DJANGO_MODULE.replace("order.lines", "order.lines.all()")
 DJANGO_PREAMBLE = """
 import os, sys
 from psycopg.conninfo import conninfo_to_dict
@@ -89,6 +94,8 @@ fake = GuideErp()
 """
 DJANGO_TEST_CASE = """
 import unittest
+from django.contrib.contenttypes.management import create_contenttypes
+from django.db.models.signals import post_migrate
 from django.test import TestCase
 from outbox_mail import get_event_statuses
 
@@ -113,6 +120,11 @@ class SyncTest(TestCase):
         self.assertEqual(fake.run(module.erp).rows, [])
 
 create_tables(Customer, Product, Order, Line, Payment)
+post_migrate.disconnect(create_contenttypes)
+post_migrate.send(Order._meta.app_config, using="default")
+with connection.cursor() as cursor:
+    cursor.execute("SELECT count(DISTINCT tgrelid) FROM pg_trigger WHERE starts_with(tgname, 'outbox_sync_')")
+    assert cursor.fetchone() == (5,)
 unittest.main(argv=["test", "SyncTest"])
 """
 DJANGO_TENANTS = """
@@ -148,9 +160,104 @@ assert [each["name"] for each in other_company.tables["customers"].values()] == 
 names["connect_company"]("oak", [("customer", fake.get("customers", 0))])
 with schema_context("oak"):
     Customer(id=0, name="oak", archived=True).save()
-names["catch_up_tenants"]()
 fake.run(names["erp"])
 assert (fake.get("customers", 0)["name"], fake.get("customers", 0)["archived"]) == ("Oak Lettings", True)
+"""
+SQLMODEL_MODELS = """
+import os, psycopg
+from sqlmodel import Field, Relationship, Session, SQLModel, create_engine
+
+engine = create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(os.environ["SHOP_DATABASE_URL"]))
+
+class Row(SQLModel):
+    id: int | None = Field(default=None, primary_key=True)
+
+class Customer(Row, table=True):
+    name: str
+    archived: bool = False
+
+class Product(Row, table=True):
+    name: str
+    archived: bool = False
+
+class Line(Row, table=True):
+    order_id: int = Field(foreign_key="order.id")
+    product_id: int
+    quantity: int
+
+class Order(Row, table=True):
+    customer_id: int
+    status: str = "open"
+    lines: list[Line] = Relationship()
+
+class Payment(Row, table=True):
+    order_id: int
+    cents: int
+
+def save(*rows):
+    SQLModel.metadata.create_all(engine)
+    with Session(engine) as session:
+        session.add_all(rows)
+        session.commit()
+"""
+FLASK_MODELS = """
+from flask_sqlalchemy import SQLAlchemy
+
+db = SQLAlchemy()
+
+class Row(db.Model):
+    __abstract__ = True
+    id = db.Column(db.Integer, primary_key=True)
+
+class Customer(Row):
+    name, archived = db.Column(db.Text), db.Column(db.Boolean, default=False)
+
+class Product(Row):
+    name, archived = db.Column(db.Text), db.Column(db.Boolean, default=False)
+
+class Line(Row):
+    order_id = db.Column(db.ForeignKey("order.id"))
+    product_id, quantity = db.Column(db.Integer), db.Column(db.Integer)
+
+class Order(Row):
+    customer_id, status = db.Column(db.Integer), db.Column(db.Text, default="open")
+    lines = db.relationship(Line)
+
+class Payment(Row):
+    order_id, cents = db.Column(db.Integer), db.Column(db.Integer)
+
+def save(*rows):
+    from guide_shop.wsgi import app
+
+    with app.app_context():
+        db.create_all()
+        db.session.add_all(rows)
+        db.session.commit()
+"""
+FLASK_APP = """
+import os
+from flask import Flask
+from sqlalchemy import make_url
+from guide_shop.erp import erp
+from guide_shop.models import db
+
+app = Flask(__name__)
+app.config["SQLALCHEMY_DATABASE_URI"] = make_url(os.environ["SHOP_DATABASE_URL"]).set(drivername="postgresql+psycopg")
+db.init_app(app)
+"""
+PLACE_ORDER = """
+import guide_shop.erp
+from guide_shop.models import *
+
+lines = [Line(product_id=1, quantity=2)]
+save(Customer(id=7, name="Ada"), Product(id=1, name="Tea"), Order(id=42, customer_id=7, lines=lines))
+"""
+ALEMBIC_ENV = """
+from alembic import context
+from guide_shop.models import engine
+
+with engine.connect() as connection:
+    context.configure(connection=connection)
 """
 
 
@@ -179,23 +286,38 @@ def describe_problem(shop: GuideShop, order_id: int) -> str | None:
 def test_every_snippet_is_tested() -> None:
     tests = Path(__file__).read_text() + (ROOT / "tests/support/sync_guide.py").read_text()
 
-    assert PAGE.count("```") == 2 * len(SNIPPETS)
+    assert PAGES.count("```") == 2 * len(SNIPPETS)
     assert [name for name in SNIPPETS if not re.search(rf'(SNIPPETS\[|run_snippet\()"{name}"', tests)] == []
 
 
-def test_worker_delivers_an_order_and_its_payment(deployment: Deployment, guide_shop: GuideShop) -> None:
-    shop, file = guide_shop, guide_shop.folder / "destinations.toml"
-    file.write_text(redirect_to_mock(SNIPPETS["destinations"], "erp", shop.erp))
+def configure_worker(deployment: Deployment, erp: GuideErp, folder: Path) -> None:
+    (file := folder / "destinations.toml").write_text(redirect_to_mock(SNIPPETS["destinations"], "erp", erp))
     deployment.environment |= SECRETS | {
         "OUTBOX_MAIL_DESTINATIONS": str(file),
         "SHOP_DATABASE_URL": deployment.database_url,
     }
-    deployment.root = shop.folder
+    deployment.root = folder
+
+
+def list_watched_tables(connection) -> set[str]:
+    query = "SELECT relname FROM pg_trigger JOIN pg_class c ON c.oid = tgrelid WHERE tgname ~ '^outbox_sync_'"
+    return {name for (name,) in connection.execute(query)}
+
+
+def test_worker_delivers_the_first_load_and_later_changes(
+    deployment: Deployment, guide_shop: GuideShop, connection
+) -> None:
+    shop = guide_shop
+    configure_worker(deployment, shop.erp, shop.folder)
     shop.save("order", 41, status="draft")
     shop.place_first_order()
-    shop.save("payment", 5, order_id=42, cents=900)
+    connection.execute("DELETE FROM outbox_sync_changes")  # These rows predate the triggers.
+    load, run = map(shlex.split, SNIPPETS["load"].splitlines())
 
+    assert run_python(shop.folder, *load[1:]) == "SyncCounts(checked=4, emitted=3, skipped=0)\n"
+    assert run == ["outbox-mail", "run"]
     deployment.start("relay.standalone")
+    shop.save("payment", 5, order_id=42, cents=900)
     deployment.wait_until(lambda: shop.erp.find("invoices", 5))
 
     order = shop.erp.get("orders", 42)
@@ -204,6 +326,57 @@ def test_worker_delivers_an_order_and_its_payment(deployment: Deployment, guide_
     assert shop.erp.get("invoices", 5)["order"] == order["id"]
     assert shop.erp.find("orders", 41) == []
     deployment.end()
+
+
+@pytest.mark.parametrize("framework", ["sqlmodel", "flask"])
+def test_worker_delivers_the_saves_of_another_framework(deployment: Deployment, tmp_path: Path, framework: str) -> None:
+    kinds = SNIPPETS["sqlalchemy"].partition("erp = Sync(")[0]
+    if framework == "flask":
+        modules = {"models": FLASK_MODELS, "wsgi": FLASK_APP, "erp": kinds.replace(", Session", "") + SNIPPETS["flask"]}
+    else:
+        modules = {"models": SQLMODEL_MODELS, "erp": kinds.replace(", Session", ", engine") + SNIPPETS["sessionmaker"]}
+    write_package(folder := tmp_path / "project", **modules)
+    with GuideErp() as erp:
+        configure_worker(deployment, erp, folder)
+
+        run_python(folder, "-c", PLACE_ORDER, SHOP_DATABASE_URL=deployment.database_url)
+        deployment.start("relay.standalone")
+        deployment.wait_until(lambda: erp.find("orders", 42))
+
+        assert erp.get("orders", 42)["lines"] == [{"product": erp.get("products", 1)["id"], "quantity": 2}]
+        deployment.end()
+
+
+def test_alembic_installs_the_triggers(guide_shop: GuideShop, connection, tmp_path: Path) -> None:
+    triggers = connection.execute("SELECT tgname, tgrelid::regclass FROM pg_trigger WHERE tgname ~ '^outbox_sync_'")
+    for name, table in triggers.fetchall():
+        connection.execute(f"DROP TRIGGER {name} ON {table}")
+    assert list_watched_tables(connection) == set()
+    (tmp_path / "versions").mkdir()
+    (tmp_path / "env.py").write_text(ALEMBIC_ENV + indent(SNIPPETS["alembic"], "    "))
+    (config := Config()).set_main_option("script_location", str(tmp_path))
+
+    command.upgrade(config, "head")
+
+    assert list_watched_tables(connection) == {
+        f"shop_{name}" for name in ("customer", "product", "order", "line", "payment")
+    }
+
+
+def test_tags_and_brand_reach_the_product(guide_shop: GuideShop, connection) -> None:
+    shop, models = guide_shop, guide_shop.models
+    shop.use(Sync("erp", shop.module.ErpApi, [shop.run_snippet("related")["products"]], sessions=models.Session))
+    shop.save("product", 1, name="Tea", brand=models.Brand(id=1, name="Oak"), tags=[models.Tag(id=1, name="green")])
+    shop.save("tag", 2, name="loose")
+    shop.run()
+
+    connection.execute("INSERT INTO shop_product_tag VALUES (1, 2)")
+    shop.run()
+    assert shop.erp.get("products", 1)["tags"] == ["green", "loose"]
+
+    shop.save("brand", 1, name="Elm")
+    shop.run()
+    assert shop.erp.get("products", 1)["brand"] == "Elm"
 
 
 @pytest.mark.parametrize(
@@ -218,7 +391,7 @@ def test_worker_delivers_an_order_and_its_payment(deployment: Deployment, guide_
 def test_django(connection, database_url: str, tmp_path: Path, backend: str, driver: str, program: str) -> None:
     if program == DJANGO_TENANTS:
         pytest.importorskip("django_tenants")
-    write_package(tmp_path, models=DJANGO_MODELS, erp=SNIPPETS["django"], apps=SNIPPETS["django-apps"])
+    write_package(tmp_path, models=DJANGO_MODELS, erp=DJANGO_MODULE, apps=SNIPPETS["django-apps"])
 
     run_python(tmp_path, "-c", DJANGO_PREAMBLE + program, backend, driver, SHOP_DATABASE_URL=database_url)
 
@@ -243,13 +416,14 @@ def test_shipped_order_stays_shipped_when_its_lines_change(shop: GuideShop) -> N
 def test_bulk_update_and_bulk_deletion(shop: GuideShop) -> None:
     shop.save("product", 2, name="Winter tea")
     shop.run()
-    with shop.models.Session() as session:
-        shop.run_snippet("bulk", session=session, update=update)
+    product = shop.models.Product
+    with shop.models.Session.begin() as session:
+        session.execute(update(product).where(product.name.startswith("Winter")).values(archived=True))
     assert list_outcomes(shop.run()) == {"product 2": "sent"}
     assert shop.erp.get("products", 2)["archived"]
 
-    with shop.models.Session() as session:
-        shop.run_snippet("deleted", session=session, delete=delete)
+    with shop.models.Session.begin() as session:
+        session.execute(delete(product).where(product.archived))
 
     assert "has no delete() method" in str(shop.run().get_row("product", 2).error)
 
@@ -262,6 +436,7 @@ def test_rejected_product_of_a_batch_fails_alone(guide_shop: GuideShop, endpoint
     if endpoint == "import":
         api = shop.run_snippet("whole-batches")["ImportErpApi"]
         sync = Sync("erp", api, names["kinds"], sessions=shop.models.Session)
+    shop.use(sync)
 
     for name, rejected_id in [("Tea", 8), ("Rice", 3)]:
         ids = range(1, 9) if name == "Tea" else range(1, 8)
@@ -291,7 +466,7 @@ def test_deleted_order_is_cancelled(shop: GuideShop) -> None:
 
 
 def test_received_change_and_linked_record_are_not_sent_back(shop: GuideShop) -> None:
-    functions = shop.run_snippet("receive")
+    functions = shop.run_snippet("receive") | shop.run_snippet("import")
     customer_id = shop.erp.add("customers", name="Grace")
     with shop.models.Session() as session:
         functions["apply_order"](session, shop.erp.get("orders", 42) | {"status": "shipped"})
@@ -333,29 +508,42 @@ def test_async_session_receives_a_change(shop: GuideShop) -> None:
 
 
 def test_rows_keep_their_tenant(guide_shop: GuideShop) -> None:
-    guide_shop.models.Session = sessions = sessionmaker(guide_shop.models.engine)
-    sync = guide_shop.run_snippet("accounts", Session=sessions)["erp"]
-    sync.watch()
+    guide_shop.use(guide_shop.run_snippet("accounts")["erp"])
     guide_shop.place_first_order(tenant_id="oak")
 
-    result = guide_shop.erp.run(sync)
+    result = guide_shop.run()
 
     assert [(row.account, row.outcome) for row in result.rows] == [("oak", "sent")] * 3
     assert result.get_row("order", 42, account="oak").remote_id == str(guide_shop.erp.get("orders", 42)["id"])
 
 
+def test_setting_names_the_tenant(guide_shop: GuideShop) -> None:
+    shop = guide_shop
+    try:
+        names = shop.run_snippet("row-level-security")
+        shop.use(names["erp"])
+        with names["current_account"].set("oak"):
+            shop.save("customer", 7, name="Ada")
+        shop.save("customer", 8, name="Ben")
+        assert [(row.reference, row.account) for row in shop.run().rows] == [("7", "oak")]
+
+        shop.sync.catch_up(account="oak")
+
+        assert shop.run().get_row("customer", 8, account="oak").outcome == "sent"
+    finally:
+        set_current_account_function(None)
+
+
 def test_tenant_that_returns_to_a_company_keeps_its_edits(guide_shop: GuideShop) -> None:
     shop = guide_shop
-    shop.models.Session = sessions = sessionmaker(shop.models.engine)
-    shop.sync = shop.run_snippet("accounts", Session=sessions)["erp"]
-    shop.sync.watch()
+    shop.use(shop.run_snippet("accounts")["erp"])
     connect_company = shop.run_snippet("reconnect", erp=shop.sync)["connect_company"]
     shop.place_first_order(tenant_id="oak")
     shop.run()
     shop.erp.get("orders", 42)["status"] = "shipped"
     records = [(kind, shop.erp.get(f"{kind}s", id_)) for kind, id_ in [("customer", 7), ("product", 1), ("order", 42)]]
 
-    with sessions() as session, GuideErp() as other_company:
+    with shop.models.Session() as session, GuideErp() as other_company:
         connect_company(session, "oak", [])
         other_company.run(shop.sync, url=f"{shop.erp.origin}/api/")
         assert other_company.get("orders", 42)["status"] == "open"
@@ -413,11 +601,13 @@ def test_cancelling_a_rejected_order_ends_its_dead_letter(shop: GuideShop) -> No
     assert shop.erp.find("orders", 43) == []
 
 
-def test_nightly_run_sends_only_the_forgotten_change(shop: GuideShop, connection) -> None:
+def test_catch_up_sends_only_the_change_that_no_trigger_saw(shop: GuideShop, connection) -> None:
     shop.erp.get("orders", 42)["status"] = "shipped"
-    connection.execute("UPDATE shop_customer SET name = 'Ada King'")
+    with connection.transaction():
+        connection.execute("SET LOCAL session_replication_role = replica")
+        connection.execute("UPDATE shop_customer SET name = 'Ada King'")
 
-    output = run_python(shop.folder, *shlex.split(SNIPPETS["nightly"])[1:])
+    output = run_python(shop.folder, *shlex.split(SNIPPETS["catch-up"])[1:])
 
     assert output == "SyncCounts(checked=3, emitted=1, skipped=0)\n"
     assert list_outcomes(shop.run()) == {"customer 7": "sent"}

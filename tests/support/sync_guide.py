@@ -1,4 +1,4 @@
-"""The snippets of the guide to syncing, the models that they assume, and their ERP."""
+"""The snippets of the guides to syncing, the models that they assume, and their ERP."""
 
 import re
 import sys
@@ -23,11 +23,19 @@ def rename_package(text: str) -> str:
     return re.sub(r'\bshop(?=\.\w|")', "guide_shop", text)
 
 
-PAGE = rename_package((GUIDES / "keep-an-erp-in-step.md").read_text())
-SNIPPETS = dict(re.findall(r"<!-- tested: ([\w-]+) -->\n```\w+\n(.*?)```", PAGE, re.DOTALL))
+_PAGE_NAMES = (
+    "keep-an-erp-in-step",
+    "adapt-a-sync",
+    "sync-in-batches",
+    "receive-an-erps-changes",
+    "sync-for-many-tenants",
+    "operate-a-sync",
+)
+PAGES = rename_package("".join((GUIDES / f"{name}.md").read_text() for name in _PAGE_NAMES))
+SNIPPETS = dict(re.findall(r"<!-- tested: ([\w-]+) -->\n```\w+\n(.*?)```", PAGES, re.DOTALL))
 MODELS = """
 import os
-from sqlalchemy import Boolean, Column, ForeignKey, Integer, Text, create_engine, make_url
+from sqlalchemy import Boolean, Column, ForeignKey, Integer, Table, Text, create_engine, make_url
 from sqlalchemy.orm import declarative_base, relationship, sessionmaker
 
 url = make_url(os.environ["SHOP_DATABASE_URL"])
@@ -45,8 +53,24 @@ class Named(Owned):
 class Customer(Named, Base):
     __tablename__ = "shop_customer"
 
+class Brand(Named, Base):
+    __tablename__ = "shop_brand"
+
+class Tag(Named, Base):
+    __tablename__ = "shop_tag"
+
+product_tags = Table(
+    "shop_product_tag",
+    Base.metadata,
+    Column("product_id", ForeignKey("shop_product.id")),
+    Column("tag_id", ForeignKey(Tag.id)),
+)
+
 class Product(Named, Base):
     __tablename__ = "shop_product"
+    brand_id = Column(ForeignKey(Brand.id))
+    brand = relationship(Brand)
+    tags = relationship(Tag, secondary=product_tags)
 
 class Order(Owned, Base):
     __tablename__ = "shop_order"
@@ -101,6 +125,12 @@ class GuideShop:
         self.module = import_module("guide_shop.erp")
         self.sync = self.module.erp
         self.models.Base.metadata.create_all(self.models.engine)
+
+    def use(self, sync: Any) -> None:
+        """Replace the guide's first Sync and its triggers."""
+        self.sync = sync
+        with self.models.Session.begin() as session:
+            sync.install(session)
 
     def save(self, kind: str, id_: int, **fields: Any) -> None:
         """Create or change a row. An order's ``lines`` are pairs of a product and a quantity."""
