@@ -1,5 +1,6 @@
 """The shop of ``erp_shop.py``, with real processes that deliver its events."""
 
+import json
 from collections.abc import Iterator
 from typing import Any
 
@@ -12,9 +13,11 @@ from tests.support.erp_matching import build_kinds
 from tests.support.erp_shop import KINDS, Erp, ErpShop, format_destination
 from tests.support.mock_apis.rest_erp import MockRestErp
 
+_APP = "tests.support.host_app"
+
 
 class DeployedShop(ErpShop):
-    """Until ``start()``, its events queue up as they do in an outage."""
+    """Until ``start()``, its changes queue up as they do in an outage."""
 
     def __init__(
         self, deployment: Deployment, connection: psycopg.Connection[Any], erp: MockRestErp, *, matches: bool = False
@@ -22,6 +25,8 @@ class DeployedShop(ErpShop):
         super().__init__(connection, deployment.database_url, erp)
         self.deployment = deployment
         self.uses_celery = False
+        self.application_pool: str | None = None
+        """With Celery, the pool of an application's own worker. By default, the worker is a dedicated one."""
         self.batch_size = 1
         self.options: dict[str, object] = {}
         """Further keys of the destination."""
@@ -40,13 +45,28 @@ class DeployedShop(ErpShop):
             "SHOP_DATABASE_URL": self.database_url,
             "SHOP_SEARCH_DELAY_SECONDS": str(self.erp.search_delay_seconds),
         }
-        if self.uses_celery:
+        if self.application_pool:
+            broker_url = self.deployment.environment.pop("OUTBOX_MAIL_BROKER_URL")
+            # A child must not be recycled before it has drained anything.
+            config = {"broker_url": broker_url, "worker_max_tasks_per_child": 1}
+            self.deployment.environment["HOST_CONFIG"] = json.dumps(config)
+            self.deployment.start("relay", "--app", _APP)
+        elif self.uses_celery:
             self.deployment.start_relay()
             self.deployment.start_beat()
         self.start_worker()
 
     def start_worker(self) -> None:
-        self.worker = self.deployment.start_worker() if self.uses_celery else self.deployment.start("relay.standalone")
+        if self.application_pool:
+            options = (f"--pool={self.application_pool}", "--concurrency=2", "--without-mingle")
+            self.worker = self.deployment.start("celery", "-A", _APP, "worker", *options)
+        elif self.uses_celery:
+            self.worker = self.deployment.start_worker()
+        else:
+            self.worker = self.deployment.start("relay.standalone")
+
+    def is_drained(self) -> bool:
+        return not self.connection.execute("SELECT FROM outbox_sync_changes LIMIT 1").rowcount
 
     def wait_for(self, *unsent: str) -> None:
         try:

@@ -2,13 +2,18 @@
 
 import json
 import time
+from collections import defaultdict
 from dataclasses import replace
+from itertools import cycle
 from random import Random
 from typing import Any
+
+from sqlalchemy import insert
 
 from tests.support.deployed_erp_shop import DeployedShop
 from tests.support.erp_habits import DEADLINE_SECONDS
 from tests.support.erp_shop import Customer
+from tests.support.erp_writers import WRITERS
 from tests.support.mock_apis.rest_erp import INCOMPLETE_NAME, MockRestErp
 from tests.support.mock_apis.server import Request, Response
 
@@ -25,7 +30,8 @@ class History:
     """The application and the ERP's users edit the same records, in rounds that each have one fault.
 
     A round ends when all of its events are sent. If the ERP's users edit a field after the application has changed it
-    in the same round, the write may come before or after their edit, so either value is allowed.
+    in the same round, the write may come before or after their edit, so either value is allowed. So it is
+    if the application changes a field and changes it back between two drains, because nothing may be sent then.
     """
 
     def __init__(self, shop: DeployedShop, seed: int) -> None:
@@ -36,6 +42,11 @@ class History:
         """The fields whose change by the application may not have been written yet."""
         self._allowed: dict[Field, list[Any]] = {}
         """The allowed values of the fields that the ERP's users changed last."""
+        self._undrained: defaultdict[Field, list[Any]] = defaultdict(list)
+        """The values that a field has had in the application since its row was last known to be drained."""
+        self._displaced: defaultdict[Field, list[Any]] = defaultdict(list)
+        """The values that were allowed in the ERP in that time."""
+        self._writers = cycle(Random(seed).sample(WRITERS, len(WRITERS)))
         self._documents: dict[int, dict[str, Any]] = {}
         shop.erp.respond = self._respond
 
@@ -62,9 +73,7 @@ class History:
             self._allowed, self._documents = {}, documents
             shop.wait_for()
             self._allow_unrepaired_fields()
-        else:
-            shop.sync.catch_up()
-        shop.wait_for()
+        assert shop.sync.catch_up().emitted == 0
         # A cancelled order's other fields are not written, so their changes may be outstanding when it is reopened.
         self._changed = {
             (kind, id_, name)
@@ -92,12 +101,22 @@ class History:
                 self._allowed |= {(*key, name): [row[name], records[key][name]] for name in row.keys() - {"status"}}
 
     def _save(self, kind: str, id_: int, **fields: Any) -> None:
-        self._shop.save(kind, id_, **fields)
-        before, self._rows = self._rows.get((kind, id_), {}), self._shop.read_rows()
+        shop, before = self._shop, self._rows.get((kind, id_), {})
+        if shop.is_drained():
+            self._undrained.clear()
+            self._displaced.clear()
+        next(self._writers)(shop, kind, id_, fields)
+        self._rows = shop.read_rows()
         for name, value in self._rows[kind, id_].items():
-            if name not in before or before[name] != value:
-                self._changed.add((kind, id_, name))
-                self._allowed.pop((kind, id_, name), None)
+            if name in before and before[name] == value:
+                continue
+            field = kind, id_, name
+            self._changed.add(field)
+            self._displaced[field] += self._allowed.pop(field, [])
+            if value in self._undrained[field]:
+                self._allowed[field] = [value, *self._displaced[field]]
+            if name in before:
+                self._undrained[field].append(before[name])
 
     def _edit_named_row(self) -> None:
         random, id_ = self._random, self._random.choice(_IDS)
@@ -179,7 +198,7 @@ class History:
         """Add more customers than the workers have threads, so that some have to wait and form batches."""
         first_id = max(self._list_ids("customer")) + 100
         with self._shop.sessions.begin() as session:
-            session.add_all(Customer(id=first_id + offset) for offset in range(40))
+            session.execute(insert(Customer), [{"id": first_id + offset} for offset in range(40)])
         before, self._rows = self._rows, self._shop.read_rows()
         self._changed |= {(*key, name) for key, row in self._rows.items() if key not in before for name in row}
 

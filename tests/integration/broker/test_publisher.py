@@ -9,6 +9,7 @@ from celery import Celery
 
 from outbox_mail.constants import DELIVER_TASK, QUEUES, Priority
 from outbox_mail.mail.outbox import MAIL
+from outbox_mail.runtime.sync_tasks import DRAIN_TASK, RESTORE_TASK, SYNC_QUEUE
 from relay.broker import EMPTY, BrokerError, ChannelConfig, DeliveryTask
 from relay.publisher import Publisher
 from tests.integration.broker.conftest import Backend
@@ -73,3 +74,15 @@ def test_publisher_reconnects_without_replaying_failed_tasks(
     publisher.publish([build_task("after")], PUBLISHED_AT)
 
     assert [message.payload[0] for message in consume(app)] == [[["after"]]]
+
+
+def test_sync_task_is_not_queued_twice(app: Celery, publisher: Publisher) -> None:
+    calls = [(DRAIN_TASK, "erp"), (DRAIN_TASK, "crm"), (RESTORE_TASK, "erp")]
+
+    for _ in range(2):
+        for call in calls * 3:
+            publisher.request_sync_task(*call)
+
+        with app.connection_for_read() as connection:
+            messages = list(iter(lambda: connection.default_channel.basic_get(SYNC_QUEUE, no_ack=True), None))
+        assert [(each.headers["task"], *each.payload[0]) for each in messages] == calls

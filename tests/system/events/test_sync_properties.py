@@ -100,6 +100,7 @@ def test_merges_deletions_and_strangers_never_cause_a_second_record_or_a_wrong_w
     shop.options["deadline_seconds"] = DEADLINE_SECONDS
 
     def hurry() -> None:
+        shop.deployment.wait_until(shop.is_drained)
         shop.connection.execute("""UPDATE outbox_event_deliveries SET due_at = now() WHERE id IN (
             SELECT id FROM outbox_event_deliveries WHERE status = 'PENDING' FOR UPDATE SKIP LOCKED)""")
         time.sleep(0.3)

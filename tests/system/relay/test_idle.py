@@ -20,27 +20,12 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.settings import load_settings
 from outbox_mail.testing.waiting import wait_until
 from relay import channel
-from relay.broker import Broker
 from relay.wiring import build_relay
 from tests.support.emails import insert_emails
 from tests.support.event_routes import configure, emit_and_route, set_workers
+from tests.support.observed_relay import RecordingBroker, record_statements, wait_for_surveys
 
 Connection = psycopg.Connection[Any]
-
-
-class RecordingBroker(Broker):
-    def __init__(self) -> None:
-        self.ids: list[str] = []
-
-    def publish(self, tasks, published_at):  # noqa: ARG002
-        ids = [id_ for task in tasks for id_ in task.ids]
-        self.ids += ids
-        return len(ids)
-
-
-def wait_for_surveys(count: int) -> None:
-    with mock.patch.object(channel, "survey_channel", wraps=channel.survey_channel) as survey:
-        wait_until(lambda: survey.call_count >= count)
 
 
 @contextmanager
@@ -80,19 +65,6 @@ def events_broker(database_url: str, connection: Connection, monkeypatch: Any) -
     with run_idle_relay(database_url, monkeypatch) as broker:
         wait_for_surveys(6)
         yield broker
-
-
-@contextmanager
-def record_statements() -> Iterator[list[str]]:
-    statements, execute = [], psycopg.Cursor.execute
-
-    def record(cursor, query, *arguments, **options):
-        if threading.current_thread() is not threading.main_thread():
-            statements.append(query)
-        return execute(cursor, query, *arguments, **options)
-
-    with mock.patch.object(psycopg.Cursor, "execute", record):
-        yield statements
 
 
 def test_idle_relay_neither_polls_nor_reads_the_queues(broker: RecordingBroker) -> None:
