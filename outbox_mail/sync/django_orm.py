@@ -20,6 +20,11 @@ from outbox_mail.sync.orm import InstanceMapper
 from outbox_mail.sync.rows import Row
 from outbox_mail.sync.tables import Column, Relationship, Table
 
+# PostgreSQL and Python write these differently, so a change could not name its row.
+_UNSUPPORTED_KEY_TYPES: Final = frozenset(
+    {"BinaryField", "BooleanField", "DateTimeField", "DurationField", "FloatField", "JSONField", "TimeField"}
+)
+
 _is_mapping: Final[ContextVar[bool]] = ContextVar("is_mapping", default=False)
 
 
@@ -34,9 +39,15 @@ class DjangoOrm:
     @contextmanager
     def begin(self) -> Iterator[Any]:
         """Open a transaction on the primary database, and return its connection."""
-        alias = router.db_for_write(self._kinds[0].model)
-        with transaction.atomic(alias):
-            yield connections[alias]
+        connection = connections[router.db_for_write(self._kinds[0].model)]
+        is_outermost = connection.get_autocommit()
+        with transaction.atomic(connection.alias):
+            if is_outermost and self.is_postgresql(connection):
+                # Each statement must see what was committed before it, whatever the default is. This must come first
+                # in the transaction, so it bypasses the application's execute wrappers.
+                with connection.wrap_database_errors, connection.connection.cursor() as cursor:
+                    cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+            yield connection
 
     def flush(self, handle: Any) -> None:
         """Check the handle. Django writes each change at once."""
@@ -69,7 +80,7 @@ class DjangoOrm:
         """Read and map the rows that exist. A query that fails in the mapping leaves the transaction usable."""
         query = _select_rows(handle, kind).filter(pk__in=ids).prefetch_related(*_list_prefetches(handle, kind))
         if lock and handle.in_atomic_block and self.is_postgresql(handle):
-            query = query.select_for_update(no_key=True, of=["self"])
+            query = query.select_for_update(no_key=True, of=["self", *_list_parent_paths(kind.model)])
         with _read_from_primary():
             instances = list(query)
             if not instances or not handle.in_atomic_block:
@@ -82,7 +93,7 @@ class DjangoOrm:
 
     def list_keys(self, kind: Kind) -> list[Column]:
         """Return the key of the model's table, followed by those of the tables that it inherits from."""
-        return django_relations.list_keys(kind.model)
+        return django_relations.list_keys(kind, kind.model)
 
     def shares_table(self, kind: Kind) -> bool:  # noqa: ARG002 - part of the interface
         """Return False, because the base manager of a model reads every row of its table."""
@@ -90,7 +101,7 @@ class DjangoOrm:
 
     def list_relationships(self, kind: Kind, path: str) -> list[Relationship]:
         """Return the steps of a path, such as ``"lines.product"``. Raises ``InvalidRequestError`` if it is invalid."""
-        return [django_relations.describe(each) for each in django_relations.follow_path(kind, path)]
+        return django_relations.describe_path(kind, path)
 
     def translate_table(self, handle: Any, table: Table) -> Table:  # noqa: ARG002 - part of the interface
         """Return the same table."""
@@ -140,6 +151,9 @@ def _list_prefetches(handle: Any, kind: Kind) -> list[Any]:
     lookups: list[Any] = []
     for name in kind.children:
         [relation] = django_relations.follow_path(kind, name)
+        if relation.many_to_one or relation.one_to_one:
+            lookups.append(name)
+            continue
         children = relation.related_model._default_manager.using(handle.alias)
         # Without a stable order, a new order of the children would count as a change.
         ordering = children.query.order_by or relation.related_model._meta.ordering
@@ -150,6 +164,14 @@ def _list_prefetches(handle: Any, kind: Kind) -> list[Any]:
         if all(each.many_to_one or each.one_to_one for each in beyond_children):
             lookups.append("__".join(names))
     return lookups
+
+
+def _list_parent_paths(model: Any) -> list[str]:
+    """Return the lookups of the tables that a model inherits from."""
+    options = model._meta.concrete_model._meta
+    return [
+        "__".join(step.join_field.name for step in options.get_path_to_parent(each)) for each in options.all_parents
+    ]
 
 
 def _select_rows(handle: Any, kind: Kind) -> Any:
@@ -163,3 +185,5 @@ def _validate_model(kind: Kind) -> None:
         raise InvalidRequestError(field, "its model is abstract", "Name a concrete model")
     if len(getattr(options, "pk_fields", ())) > 1:
         raise InvalidRequestError(field, "its model has a composite primary key", "Sync a model with one key column")
+    if django_relations.get_value_field(options.pk).get_internal_type() in _UNSUPPORTED_KEY_TYPES:
+        raise InvalidRequestError(field, "its primary key is not an integer, a string or a UUID", "Sync another model")

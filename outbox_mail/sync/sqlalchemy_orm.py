@@ -4,11 +4,11 @@ import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
-from itertools import groupby
+from itertools import groupby, pairwise
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import Column, Connection, Engine, TypeDecorator, event, inspect, select
+from sqlalchemy import Column, Connection, Engine, TypeDecorator, event, inspect, select, update
 from sqlalchemy.orm import Mapper, Session, scoped_session, selectinload, sessionmaker
 from sqlalchemy.orm.attributes import set_committed_value
 from sqlalchemy.sql import visitors
@@ -39,12 +39,15 @@ class SqlAlchemyOrm:
     @contextmanager
     def begin(self) -> Iterator[Connection]:
         """Open a transaction on the primary database, and return its connection."""
+        model = self._kinds[0].model
         # A test may bind its sessions to a connection whose transaction is already open, and must outlive an exception.
         with self._app_context(), self._sessions(join_transaction_mode="create_savepoint") as session, session.begin():
-            if isinstance(session.bind, Engine) and session.bind.dialect.name == "postgresql":
-                # Each statement must see what was committed before it, whatever the engine's default is.
-                session.connection(execution_options={"isolation_level": "READ COMMITTED"})
-            yield get_session_connection(session)
+            # A session that routes its reads to a replica chooses the primary database for an UPDATE.
+            bind = session.get_bind(mapper=inspect(model), clause=update(model))
+            # Each statement must see what was committed before it, whatever the engine's default is.
+            is_own = isinstance(bind, Engine) and bind.dialect.name == "postgresql"
+            options: Any = {"isolation_level": "READ COMMITTED"} if is_own else None
+            yield session.connection(bind_arguments={"bind": bind}, execution_options=options)
 
     def flush(self, handle: Any) -> None:
         """Write a session's pending changes."""
@@ -80,7 +83,7 @@ class SqlAlchemyOrm:
         connection, key, ordered_ids = _get_connection(handle), get_key_attribute(kind.model), sorted(ids)
         query = select(kind.model).order_by(key).options(*_list_load_options(kind))
         if lock:
-            query = query.with_for_update(key_share=True, of=key)
+            query = query.with_for_update(key_share=True, of=inspect(kind.model).tables)
         rows = []
         for start in range(0, len(ordered_ids), _IDS_PER_QUERY):
             with _open_unfiltered_session(connection) as session:
@@ -147,8 +150,8 @@ def _list_load_options(kind: Kind) -> list[Any]:
         first, *rest = sqlalchemy_relations.follow_path(kind, path)
         if (first.key in kind.children or not first.uselist) and not any(each.uselist for each in rest):
             option = selectinload(getattr(kind.model, first.key))
-            for each in rest:
-                option = option.selectinload(each.class_attribute)
+            for previous, each in pairwise([first, *rest]):
+                option = option.selectinload(getattr(previous.mapper.class_, each.key))
             options.append(option)
     return options
 
@@ -193,23 +196,23 @@ def _sort_children(kind: Kind, instance: Any) -> None:
     """Sort the children that ``order_by`` leaves tied by their keys, or a new order would count as a change."""
     for name in kind.children:
         children = getattr(instance, name)
-        if isinstance(children, list) and len(children) > 1:
-            attributes = _list_order_attributes(inspect(kind.model).relationships[name])
+        if not isinstance(children, list) or len(children) <= 1:
+            continue
+        if (attributes := _list_order_attributes(inspect(kind.model).relationships[name])) is not None:
             ties = groupby(children, key=lambda child: [getattr(child, each) for each in attributes])
             ordered = [child for _, tie in ties for child in sorted(tie, key=lambda each: inspect(each).identity)]
             set_committed_value(instance, name, ordered)
 
 
 @cache
-def _list_order_attributes(relationship: Any) -> list[str]:
-    """Return the attributes of the children that a relationship's ``order_by`` reads."""
+def _list_order_attributes(relationship: Any) -> list[str] | None:
+    """Return the attributes of the children that ``order_by`` reads, or None if it also reads something else."""
     elements = [element for clause in relationship.order_by or () for element in visitors.iterate(clause)]
     columns = [element for element in elements if isinstance(element, Column)]
-    return [
-        attribute.key
-        for attribute in relationship.mapper.column_attrs
-        if any(own.shares_lineage(column) for own in attribute.columns for column in columns)
-    ]
+    owners = [(own, attribute.key) for attribute in relationship.mapper.column_attrs for own in attribute.columns]
+    names = [next((name for own, name in owners if own.shares_lineage(column)), "") for column in columns]
+    # The position in a many-to-many relationship's table, for example, does not show in the children.
+    return None if "" in names or (elements and not names) else names
 
 
 def _map_in_savepoint(

@@ -5,6 +5,7 @@ from typing import Any
 
 import sqlalchemy
 from sqlalchemy.orm import Mapper
+from sqlalchemy.sql import operators
 
 from outbox_mail.errors import InvalidRequestError
 from outbox_mail.sync.kinds import Kind
@@ -13,9 +14,13 @@ from outbox_mail.sync.tables import Column, Join, Relationship, Table
 
 def list_keys(kind: Kind, mapper: Mapper[Any]) -> list[Column]:
     """Return the key of the model's table, followed by those of the tables of its base classes and subclasses."""
-    mappers = [*mapper.iterate_to_root(), *mapper.self_and_descendants]
-    keys = [list(each.local_table.primary_key) or each.primary_key for each in mappers]
-    return list(dict.fromkeys(_describe_column(kind, columns[0]) for columns in keys))
+    keys = _list_inherited_keys(kind, mapper)
+    for each in mapper.self_and_descendants:
+        if each is not mapper and each.concrete:
+            problem = f"{mapper.class_.__name__} has concrete subclasses, whose keys may collide"
+            raise InvalidRequestError(f"kind {kind.name}", problem, "Use each subclass by itself")
+        keys += _list_inherited_keys(kind, each)
+    return list(dict.fromkeys(_describe_column(kind, key) for key in keys))
 
 
 def follow_path(kind: Kind, path: str) -> list[Any]:
@@ -32,10 +37,41 @@ def follow_path(kind: Kind, path: str) -> list[Any]:
 
 def describe(kind: Kind, relationship: Any) -> Relationship:
     """Return the joins of a relationship."""
-    steps = [relationship.local_remote_pairs]
-    if relationship.secondary is not None:
-        steps = [relationship.synchronize_pairs, [pair[::-1] for pair in relationship.secondary_synchronize_pairs]]
+    equalities, secondary = _list_equalities(relationship.primaryjoin), relationship.secondary
+    if secondary is None:
+        steps = [[pair for pair in relationship.local_remote_pairs if pair in set(equalities)]]
+    else:
+        steps = [
+            [pair for pair in equalities if pair[1].table is secondary],
+            [pair for pair in _list_equalities(relationship.secondaryjoin) if pair[0].table is secondary],
+        ]
     return Relationship([_describe_join(kind, pairs) for pairs in steps], list_keys(kind, relationship.mapper))
+
+
+def _list_inherited_keys(kind: Kind, mapper: Any) -> list[Any]:
+    """Return the columns that hold a model's primary key, from its own table to that of its first base class."""
+    if not isinstance(mapper.local_table, sqlalchemy.Table):
+        raise _build_unwatchable_error(kind)
+    if mapper.inherits is None or mapper.concrete:
+        return [mapper.primary_key[0]]
+    inherited = _list_inherited_keys(kind, mapper.inherits)
+    if mapper.single:
+        return inherited
+    for own, other in _list_equalities(mapper.inherit_condition):
+        if other in set(inherited):
+            return [own, *inherited]
+    raise _build_unwatchable_error(kind)
+
+
+def _list_equalities(condition: Any) -> list[Any]:
+    """Return the pairs of columns that a condition requires to be equal, each in both orders."""
+    operator = getattr(condition, "operator", None)
+    if operator is operators.and_:
+        return [pair for each in condition.clauses for pair in _list_equalities(each)]
+    if operator is not operators.eq:
+        return []
+    pair = condition.left, condition.right
+    return [pair, pair[::-1]] if all(isinstance(each, sqlalchemy.Column) for each in pair) else []
 
 
 def _describe_join(kind: Kind, pairs: Sequence[Any]) -> Join:
@@ -53,5 +89,5 @@ def _describe_column(kind: Kind, column: Any) -> Column:
 
 
 def _build_unwatchable_error(kind: Kind) -> InvalidRequestError:
-    advice = "Use models that are mapped to tables, and relationships that join their columns"
-    return InvalidRequestError(f"kind {kind.name}", "it reads a query, which no trigger can watch", advice)
+    advice = "Use models that are mapped to tables, and relationships that join equal columns"
+    return InvalidRequestError(f"kind {kind.name}", "it reads a query or a join that no trigger can watch", advice)

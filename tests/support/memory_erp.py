@@ -1,11 +1,12 @@
 """An ERP without HTTP, and a real delivery pipeline in the test's own thread, for tests of the ORM side of a sync."""
 
 import sys
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import psycopg
 
@@ -16,6 +17,8 @@ from outbox_mail.outbox.signals import Signals
 from outbox_mail.runtime.wiring import build_database, build_event_delivery
 from outbox_mail.settings import Settings
 from outbox_mail.sync import Api, Sync
+from outbox_mail.sync.capture.drain import Drain
+from outbox_mail.testing.syncs import run_sync
 
 _DESTINATIONS = '[destinations.erp]\ncall = "memory_erp_app:erp"\nevents = ["sync.erp.*"]\n'
 _PENDING_SQL = "SELECT id FROM outbox_event_deliveries WHERE status = 'PENDING' ORDER BY created_at, id"
@@ -39,6 +42,19 @@ class MemoryErp:
         ]
         return record
 
+    def read(self, kind: str, field: str, account: str | None = None) -> dict[str, Any]:
+        """Return one field of each of a kind's records, by reference."""
+        return {each["reference"]: each[field] for key, each in self.records.items() if key[:2] == (account, kind)}
+
+    def run(self, sync: Sync, *, drains: bool = True) -> None:
+        """Call ``run_sync()``, which must send everything. It creates no triggers here, which would hide a gap."""
+        with (
+            patch("outbox_mail.testing.syncs.restore_triggers", return_value=[]),
+            nullcontext() if drains else patch.object(Drain, "run"),
+        ):
+            unsent = [row for row in run_sync(sync).rows if row.outcome != "sent"]
+        assert not unsent, unsent
+
     def list_notes(self) -> list[tuple[str, str, list[str]]]:
         """Return the entity, the reason and the field names of each event."""
         with psycopg.connect(self.database_url) as connection:
@@ -47,11 +63,12 @@ class MemoryErp:
                 (f"{kind} {id_}".replace("\x1f", "/"), reason, sorted(digests))
                 for kind, id_, data in rows
                 for reason, digests in data.items()
-                if reason not in {"fingerprint", "is_update"}
+                if reason != "fingerprint"
             ]
 
     def deliver(self, sync: Sync) -> list[tuple[str, str]]:
-        """Deliver whatever can be delivered, and return the code and text of each dead letter."""
+        """Drain and deliver as a worker does, and return the code and text of each dead letter."""
+        Drain(sync.source, raises=True).run()
         with ExitStack() as stack:
             file = Path(stack.enter_context(TemporaryDirectory())) / "destinations.toml"
             file.write_text(_DESTINATIONS)

@@ -1,23 +1,31 @@
-"""A Sync sees what Django saves. The cases run in a subprocess, because Django's settings are process-wide."""
+"""A Sync sees what Django changes. The cases run in subprocesses, because Django's settings are process-wide."""
 
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[3]
+PACKAGE = "tests.support.django_sync"
 
 
-@pytest.mark.parametrize("deployment_kind", ["plain", "tenants"])
-def test_django_cases(connection, database_url, deployment_kind):
-    if deployment_kind == "tenants":
+@pytest.mark.parametrize(
+    ("project", "labels"),
+    [
+        pytest.param("plain", ["model_cases", "store_cases", "history_cases.FirstSeed"], id="plain"),
+        pytest.param("tenants", ["tenant_cases", "history_cases.FirstSeed"], id="tenants"),
+        pytest.param("sqlite", ["sqlite_cases"], id="sqlite"),
+        pytest.param("plain", ["history_cases.FurtherSeeds"], id="plain-seeds", marks=pytest.mark.release),
+        pytest.param("tenants", ["history_cases.FurtherSeeds"], id="tenants-seeds", marks=pytest.mark.release),
+    ],
+)
+def test_django_cases(database_url, root, tmp_path, project, labels):
+    if project == "tenants":
         pytest.importorskip("django_tenants")
-    command = [sys.executable, "-W", "error::UserWarning", "-m", "tests.support.django_sync.cases"]
+    command = [sys.executable, "-W", "error::UserWarning", "-m", f"{PACKAGE}.runner", database_url, tmp_path, project]
 
     result = subprocess.run(
-        [*command, database_url, deployment_kind], cwd=ROOT, capture_output=True, text=True, check=False
+        [*command, *(f"{PACKAGE}.{each}" for each in labels)], cwd=root, capture_output=True, text=True, check=False
     )
 
     assert result.returncode == 0, result.stderr
-    assert "passed" in result.stdout
+    assert "Ran 0 tests" not in result.stderr

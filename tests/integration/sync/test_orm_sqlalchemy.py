@@ -1,4 +1,4 @@
-"""A Sync sees what SQLAlchemy sessions save, in plain and in async code, and never breaks a save."""
+"""A Sync reads SQLAlchemy models and takes their sessions, in plain and in async code."""
 
 import asyncio
 import threading
@@ -7,7 +7,6 @@ from contextvars import ContextVar
 from types import SimpleNamespace
 from uuid import uuid4
 
-import psycopg
 import pytest
 from sqlalchemy import Column, ForeignKey, Integer, Table, Text, Uuid, create_engine, delete, event, text, update
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
@@ -15,11 +14,16 @@ from sqlalchemy.orm import declarative_base, object_session, relationship, scope
 
 from outbox_mail import NO_ACCOUNT, Account, InvalidRequestError, set_current_account_function
 from outbox_mail.sync import Kind, Ref, Sync, SyncCounts
+from outbox_mail.sync.capture.drain import Drain
 from tests.support.memory_erp import MemoryErp
 
 Base = declarative_base()
 order_tags = Table(
-    "shop_order_tag", Base.metadata, Column("a", ForeignKey("shop_order.id")), Column("b", ForeignKey("shop_tag.id"))
+    "shop_order_tag",
+    Base.metadata,
+    Column("a", ForeignKey("shop_order.id")),
+    Column("b", ForeignKey("shop_tag.id")),
+    Column("position", Integer),
 )
 
 
@@ -39,7 +43,9 @@ class Order(Base):
     status = Column(Text, default="open")
     tenant = Column(Text)
     lines = relationship("Line", cascade="all, delete-orphan")
-    tags = relationship("Tag", secondary=order_tags)
+    tags = relationship("Tag", secondary=order_tags, order_by=order_tags.c.position)
+    later_lines = relationship("Line", primaryjoin="foreign(Line.order_id) > Order.id", viewonly=True)
+    namesakes = relationship("Tag", primaryjoin="func.lower(foreign(Tag.name)) == Order.status", viewonly=True)
     sorted_lines = relationship("Line", order_by="Line.position.desc()", viewonly=True)
     line_set = relationship("Line", collection_class=set, viewonly=True)
 
@@ -62,6 +68,8 @@ class File(Base):
     __tablename__ = "shop_file"
     id = Column(Uuid, primary_key=True, default=uuid4)
     name = Column(Text)
+    tag_id = Column(ForeignKey(Tag.id))
+    tag = relationship(Tag, backref="files")
 
 
 class Pair(Base):
@@ -94,7 +102,8 @@ def shop(connection, database_url):
 
     def start(kinds=None, **options):
         sync = Sync("erp", made.erp.api, kinds or list_kinds(), sessions=made.sessions, **options)
-        sync.watch()
+        with engine.begin() as own_connection:
+            sync.install(own_connection)
         return sync
 
     def save(*instances):
@@ -105,13 +114,11 @@ def shop(connection, database_url):
     made.start, made.save = start, save
     yield made
     set_current_account_function(None)
-    Base.metadata.drop_all(engine)
     engine.dispose()
 
 
 def test_each_way_to_change_a_line_is_a_change_of_its_order(shop):
     sync = shop.start()
-    sync.watch()  # A second call changes nothing.
     shop.save(Order(id=1, lines=[Line(id=1, quantity=1), Line(id=2, quantity=2)]), Order(id=2))
     changes = [
         (lambda session: session.add(Line(id=3, order_id=1, quantity=3)), [1, 2, 3], []),
@@ -131,14 +138,17 @@ def test_each_way_to_change_a_line_is_a_change_of_its_order(shop):
     assert sync.catch_up() == SyncCounts(checked=2)
 
 
-def test_save_emits_only_for_mapped_fields_and_rolls_back_with_its_row(shop):
-    shop.start()
+def test_only_committed_changes_of_mapped_fields_emit_events(shop):
+    sync = shop.start()
     shop.save(Customer(id=7), Order(id=1, status="draft"))
+    shop.erp.run(sync)
     shop.save(Customer(id=7, logins=1), Order(id=1, customer_id=7))
     with shop.sessions() as session:
         session.get(Customer, 7).name = "Undone"
         session.flush()
+        shop.erp.run(sync)
     shop.save(Customer(id=7, name="Bea"))
+    shop.erp.run(sync)
 
     assert shop.erp.list_notes() == [("customer 7", "saved", ["name"])] * 2
 
@@ -173,6 +183,16 @@ def test_children_with_equal_positions_keep_their_order(shop, connection):
     assert shop.erp.get_record("order", 1)["lines"] == [3, 1, 2, 4]
 
 
+def test_many_to_many_children_keep_the_order_of_their_table(shop, connection):
+    sync = shop.start([Kind("order", Order, lambda row: {"tags": [tag.id for tag in row.tags]}, children=["tags"])])
+    shop.save(Order(id=1), Tag(id="a"), Tag(id="b"))
+
+    connection.execute("INSERT INTO shop_order_tag VALUES (1, 'a', 2), (1, 'b', 1)")
+
+    shop.erp.run(sync)
+    assert shop.erp.read("order", "tags") == {"1": ["b", "a"]}
+
+
 def test_deleted_rows_and_orphans_lose_their_records(shop):
     sync = shop.start()
     shop.save(Customer(id=7, orders=[Order(id=1), Order(id=2), Order(id=3), Order(id=4)]))
@@ -184,7 +204,6 @@ def test_deleted_rows_and_orphans_lose_their_records(shop):
         session.delete(session.get(Order, 2))
         session.flush()
         session.execute(delete(Order).where(Order.id == 3))
-        sync.deleted(session, "order", [3, 4])  # Order 4 still exists.
 
     assert shop.erp.deliver(sync) == []
     assert sorted(each[2] for each in shop.erp.writes if each[0] == "delete") == ["1", "2", "3"]
@@ -225,14 +244,22 @@ def test_exception_in_the_mapping_fails_only_that_rows_event(shop, mapping, reas
 
 
 def test_text_and_uuid_keys_are_references_and_an_odd_key_does_not_break_the_save(shop, caplog):
-    sync = shop.start([Kind("tag", Tag, describe), Kind("file", File, describe)])
-    file_id = uuid4()
+    sync = shop.start(
+        [
+            Kind("tag", Tag, lambda row: {"files": [each.name for each in row.files]}, children=["files"]),
+            Kind("file", File, lambda row: {"tag": row.tag.name}, related=["tag"]),
+        ]
+    )
+    file_id, tag_id = uuid4(), """ä:1 /,"'{}"""
 
-    shop.save(Tag(id="ä:1 /", name="odd"), Tag(id="", name="empty"), Tag(id="x" * 200), File(id=file_id, name="f"))
-
-    assert shop.erp.deliver(sync) == []
-    assert {record["reference"] for record in shop.erp.records.values()} == {"ä:1 /", str(file_id)}
+    shop.save(Tag(id=tag_id), Tag(id=""), Tag(id="x" * 200), File(id=file_id, tag_id=tag_id))
+    shop.erp.run(sync)
     assert caplog.messages.count("sync_key_invalid") == 2
+    shop.save(Tag(id=tag_id, name="odd"), File(id=file_id, name="f"))
+    shop.erp.run(sync)
+
+    assert shop.erp.read("tag", "files") == {tag_id: ["f"]}
+    assert shop.erp.read("file", "tag") == {str(file_id): "odd"}
     assert sync.catch_up() == SyncCounts(checked=4, skipped=2)
 
 
@@ -240,7 +267,10 @@ def test_text_and_uuid_keys_are_references_and_an_odd_key_does_not_break_the_sav
     ("kind", "problem"),
     [
         (Kind("pair", Pair, describe), "composite primary key"),
-        (Kind("order", Order, describe, children=["tags"]), "many-to-many"),
+        (Kind("order", Order, describe, related=["lines.order"]), "Line has no relationship 'order'"),
+        (Kind("order", Order, describe, children=["lines.order"]), "has a path"),
+        (Kind("order", Order, describe, related=["later_lines"]), "no trigger can watch"),
+        (Kind("order", Order, describe, related=["namesakes"]), "no trigger can watch"),
         (Kind("order", Order, describe, children=["line_set"]), "has no order"),
         (Kind("order", Order, describe, children=["items"]), "no relationship 'items'"),
         (Kind("order", Order, describe, children="lines"), "must be lists"),
@@ -258,68 +288,69 @@ def test_unsupported_kind_is_refused_when_the_sync_is_created(kind, problem):
 def test_invalid_arguments_name_the_remedy(shop):
     sync = shop.start()
 
-    with pytest.raises(InvalidRequestError, match=r"Pass an async one to watch\(\)"):
+    with pytest.raises(InvalidRequestError, match="Pass a synchronous sessionmaker"):
         Sync("erp", shop.erp.api, list_kinds(), sessions=async_sessionmaker())
     with pytest.raises(InvalidRequestError, match="pass your sessionmaker"):
         Sync("erp", shop.erp.api, list_kinds())
     with shop.sessions.begin() as session:
-        for kind, ids, advice in [
-            ("orders", [1], "Use one of customer, order"),
-            ("order", "12", "Pass a list"),
-            ("order", [None], "call session.flush"),
-            ("order", [1], r"call deleted\(\)"),
+        for handle, kind, id_, advice in [
+            (session, "orders", 1, "Use one of customer, order"),
+            (session, "order", None, "call session.flush"),
+            (session, "order", 1, "Save the row first"),
+            (shop.engine, "order", 1, "Pass a SQLAlchemy Session"),
         ]:
-            with pytest.raises(InvalidRequestError, match=advice):
-                sync.changed(session, kind, ids)
+            with pytest.raises(InvalidRequestError, match=advice), sync.receiving(handle, kind, id_):
+                pass
 
 
-def test_scoped_session_is_watched_and_other_sessions_are_not_receiving(shop):
-    sync, scoped = shop.start(), scoped_session(sessionmaker(shop.engine))
-    sync.watch(scoped)
+def test_scoped_session_receives_only_the_named_row(shop):
+    scoped = shop.sessions = scoped_session(shop.sessions)
+    sync = shop.start()
+    scoped.add_all([Customer(id=1), Customer(id=2)])
+    scoped.commit()
+    shop.erp.run(sync)
 
-    with sync.receiving(scoped):
-        scoped.add(Customer(id=1))
-        shop.save(Customer(id=2))
+    with sync.receiving(scoped, "customer", 1):
+        scoped.get(Customer, 1).name = scoped.get(Customer, 2).name = "Bea"
     scoped.commit()
     scoped.remove()
 
-    assert [note[:2] for note in shop.erp.list_notes()] == [("customer 2", "saved"), ("customer 1", "received")]
+    shop.erp.run(sync)
+    assert shop.erp.read("customer", "name") == {"1": "Ada", "2": "Bea"}
 
 
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
 def test_async_sessions_save_receive_and_link(shop, database_url, driver):
-    sync = shop.start()
+    sync = Sync("erp", shop.erp.api, list_kinds(), sessions=shop.sessions)
     shop.erp.records[None, "customer", "77"] = {"id": "77", "reference": None, "name": "From the ERP"}
 
     async def work():
         engine = create_async_engine(database_url.replace("postgresql:", f"postgresql+{driver}:"))
-        sessions, unwatched = async_sessionmaker(engine), async_sessionmaker(engine)
-        sync.watch(sessions)
+        sessions = async_sessionmaker(engine)
+        async with engine.begin() as connection:
+            await connection.run_sync(sync.install)
         async with sessions.begin() as session:
             session.add_all([Customer(id=1), Customer(id=2), Order(id=1, customer_id=1, lines=[Line(quantity=4)])])
-            session.add_all([Order(id=id_) for id_ in range(100, 400)])  # enough for emit_many() to prefer COPY
-        async with unwatched.begin() as session:
-            session.add(Customer(id=5))
-        assert await asyncio.to_thread(shop.erp.deliver, sync) == []
+        await asyncio.to_thread(shop.erp.run, sync)
         shop.erp.writes.clear()
         async with sessions.begin() as session:
-            async with sync.areceiving(session):
+            async with sync.areceiving(session, "order", 1):
                 (await session.get(Order, 1)).status = "shipped"
-                session.add(Customer(id=3, name="From the ERP"))
+            session.add(Customer(id=3, name="From the ERP"))
             await sync.alink(session, "customer", 3, 77)
             await session.execute(update(Customer).where(Customer.id == 1).values(name="Bulk"))
-            await sync.achanged(session, "customer", [1])
             await session.execute(delete(Customer).where(Customer.id == 2))
-            await sync.adeleted(session, "customer", [2])
-            with pytest.raises(InvalidRequestError, match="achanged"):
-                sync.changed(session, "customer", [1])
+            assert await sync.afind_row_id(session, "customer", 77) == 3
+            assert await sync.afind_unsent_fields(session, "customer", 1) == {"name"}
+            with pytest.raises(InvalidRequestError, match="alink"):
+                sync.link(session, "customer", 3, 77)
         await engine.dispose()
 
     asyncio.run(work())
 
     assert shop.erp.deliver(sync) == []
-    assert shop.erp.writes == [("update", "customer", {"name": "Bulk"}), ("delete", "customer", "2")]
-    assert sync.catch_up().emitted == 1  # the customer of the unwatched session
+    assert sorted(shop.erp.writes) == [("delete", "customer", "2"), ("update", "customer", {"name": "Bulk"})]
+    assert sync.catch_up().emitted == 0
 
 
 def test_record_leads_to_its_one_row(shop):
@@ -336,50 +367,33 @@ def test_record_leads_to_its_one_row(shop):
         assert sync.find_row_id(session, "order", 77, account="oak") is None
 
 
-def test_row_that_is_inserted_while_receiving_is_not_created_without_being_asked(shop):
-    sync = shop.start()
-    with shop.sessions.begin() as session, sync.receiving(session):
-        session.add_all([Customer(id=1), Customer(id=2)])
-    assert [code for code, _ in shop.erp.deliver(sync)] == ["sync_record_not_linked"] * 2
-    assert sync.catch_up().emitted == 0
-
-    with shop.sessions.begin() as session:
-        sync.link(session, "customer", 1, 77)
-    sync.repair("customer", [2])
-
-    assert shop.erp.deliver(sync) == []
-    assert [record["reference"] for record in shop.erp.records.values()] == ["2"]
-    with pytest.raises(InvalidRequestError, match="customer 3 does not exist"):
-        sync.repair("customer", [3])
-
-
 def test_long_receiving_transaction_holds_up_no_worker(shop, database_url):
     sync = shop.start()
     shop.save(*[Customer(id=id_) for id_ in range(1, 5)])
     shop.erp.deliver(sync)
     shop.save(*[Customer(id=id_, name="Saved") for id_ in range(1, 5)], Customer(id=5))
+    Drain(sync.source, raises=True).run()
     unsent = []
     worker = threading.Thread(target=lambda: unsent.append(shop.erp.deliver(sync)))
 
     with shop.sessions.begin() as session:
         for id_ in (5, 4, 2):
-            with sync.receiving(session):
+            with sync.receiving(session, "customer", id_):
                 session.get(Customer, id_).name = "Received"
         worker.start()
         worker.join(60)
         assert unsent == [[]]
-        with sync.receiving(session):
+        with sync.receiving(session, "customer", 1):
             session.get(Customer, 1).name = "Received"
-    shop.erp.writes.clear()
 
     assert shop.erp.deliver(sync) == []
-    assert shop.erp.writes == []
+    assert shop.erp.read("customer", "name")["3"] == "Saved"
+    assert sync.catch_up().emitted == 0
 
 
 def test_rows_links_and_scans_keep_the_account_that_the_kind_names(shop):
+    shop.save(Customer(id=1, tenant="oak"), Customer(id=2, tenant="elm"))
     sync = shop.start(list_kinds(account=lambda row: row.tenant and Account(row.tenant)))
-    with psycopg.connect(shop.erp.database_url) as connection:
-        connection.execute("INSERT INTO shop_customer (id, name, tenant) VALUES (1, 'A', 'oak'), (2, 'B', 'elm')")
     shop.save(Order(id=1, customer_id=1, tenant="oak"), Order(id=2, customer_id=2, tenant="oak"))
 
     [(code, message)] = shop.erp.deliver(sync)
@@ -390,18 +404,20 @@ def test_rows_links_and_scans_keep_the_account_that_the_kind_names(shop):
     assert sync.repair("customer", account="elm") == SyncCounts(checked=1, emitted=1)
     shop.erp.deliver(sync)
     assert sorted(key[:2] for key in shop.erp.records) == [("elm", "customer"), ("oak", "customer"), ("oak", "order")]
-    with shop.sessions.begin() as session, pytest.raises(InvalidRequestError, match="account: is required"):
-        sync.deleted(session, "customer", [9])
+    with shop.sessions.begin() as session:
+        session.execute(delete(Order).where(Order.id == 1))
+    shop.erp.deliver(sync)
+    assert shop.erp.read("order", "status", "oak") == {}
 
 
-def test_current_account_without_a_context_is_never_guessed(shop):
+def test_current_account_without_a_context_is_not_the_rows_account(shop):
     sync = shop.start([Kind("customer", Customer, describe), Kind("tag", Tag, describe, account=NO_ACCOUNT)])
     set_current_account_function(lambda: Account("oak"))
 
     shop.save(Customer(id=1), Tag(id="a"))
 
-    assert [code for code, _ in shop.erp.deliver(sync)] == ["sync_wrong_account"]
-    assert [key[:2] for key in shop.erp.records] == [(None, "tag")]
+    assert shop.erp.deliver(sync) == []
+    assert sorted(key[:2] for key in shop.erp.records) == [(None, "customer"), (None, "tag")]
     with pytest.raises(InvalidRequestError, match="account_context"):
         sync.catch_up()
 
@@ -423,12 +439,13 @@ def test_tenants_with_their_own_schemas_and_equal_keys(shop, connection):
         if account := current.get():
             own_connection.exec_driver_sql(f"SET LOCAL search_path = {account.id}, public")
 
-    sync = shop.start([Kind("customer", Customer, describe)], account_context=enter_tenant)
     for name in ("oak", "oak2"):
         connection.execute(f"CREATE SCHEMA {name} CREATE TABLE shop_customer (LIKE public.shop_customer)")
+    connection.execute("INSERT INTO oak2.shop_customer (id, name) VALUES (2, 'raw')")
+    sync = shop.start([Kind("customer", Customer, describe)], account_context=enter_tenant)
+    for name in ("oak", "oak2"):
         with enter_tenant(name):
             shop.save(Customer(id=1, name=name))
-    connection.execute("INSERT INTO oak2.shop_customer (id, name) VALUES (2, 'raw')")
     assert shop.erp.deliver(sync) == []
 
     with enter_tenant("oak2"):
@@ -442,4 +459,3 @@ def test_tenants_with_their_own_schemas_and_equal_keys(shop, connection):
         ("oak2", "oak2"),
         ("oak2", "raw"),
     ]
-    connection.execute("DROP SCHEMA oak, oak2 CASCADE")

@@ -1,0 +1,1 @@
+"""The app whose tables all tenants share."""
