@@ -2,6 +2,7 @@
 
 import psycopg
 import pytest
+import sqlalchemy as sa
 
 from outbox_mail.constants import ORDERING_HOLD_ID
 from outbox_mail.events.ordering.stuck_waits import find_stuck_waits
@@ -10,6 +11,7 @@ from outbox_mail.operations.doctor.destination_status import check_destination_s
 from outbox_mail.operations.doctor.events import check_destinations
 from outbox_mail.sync import Api
 from tests.support.downgrades import downgrade
+from tests.support.handles import driver_url
 from tests.support.logins import build_role_url
 from tests.support.stored_sync import REJECTED_NAME, Erp, Shop, shop
 
@@ -30,8 +32,6 @@ def check_sync(shop: Shop) -> CheckResult:
         ({"sync_name": "books"}, Severity.PROBLEM, "the Sync of books"),
         ({"events": '"sync.erp.order"'}, Severity.PROBLEM, "events of customer, invoice"),
         ({"events": '"*"'}, Severity.WARNING, 'events = ["sync.erp.*"]'),
-        ({"role": "api"}, Severity.PROBLEM, "migrate --roles"),
-        ({"role": "unknown"}, Severity.PROBLEM, "connection failed (OperationalError)"),
     ],
 )
 def test_settings_are_compared(shop: Shop, options: dict[str, str], level: Severity, text: str) -> None:
@@ -40,6 +40,20 @@ def test_settings_are_compared(shop: Shop, options: dict[str, str], level: Sever
     result = check_sync(shop)
 
     assert result.level is level
+    assert text in f"{result.found}. {result.advice}"
+
+
+@pytest.mark.parametrize(
+    ("role", "text"), [("api", "migrate --roles"), ("unknown", "connection failed (OperationalError)")]
+)
+def test_wrong_role_is_a_problem(shop: Shop, role: str, text: str) -> None:
+    shop.deploy()
+    url = driver_url(build_role_url(role, shop.database_url), "psycopg")
+    shop.sessions.configure(bind=sa.create_engine(url, poolclass=sa.NullPool))
+
+    result = check_sync(shop)
+
+    assert result.level is Severity.PROBLEM
     assert text in f"{result.found}. {result.advice}"
 
 
@@ -54,8 +68,8 @@ def test_missing_migration_is_a_problem(shop: Shop) -> None:
 
 
 def test_missing_function_is_a_problem(shop: Shop) -> None:
-    shop.connection.execute("DROP FUNCTION outbox_sync_notes")
     shop.deploy()
+    shop.connection.execute("DROP FUNCTION outbox_sync_notes")
 
     result = check_sync(shop)
 
@@ -88,7 +102,7 @@ def test_dead_letter_that_no_clerk_can_correct_is_a_problem(shop: Shop) -> None:
     shop.deploy()
     shop.save("customer", "1", name=REJECTED_NAME)
     shop.save("customer", "2")
-    shop.connection.execute("DELETE FROM shop_customer WHERE id = '2'")
+    shop.connection.execute("ALTER TABLE shop_customer DISABLE TRIGGER USER; DELETE FROM shop_customer WHERE id = '2'")
     shop.deliver()
 
     results = check_destination_status(shop.connection, shop.settings)
@@ -159,3 +173,32 @@ def test_warning_counts_the_account_with_the_most_rejected_rows(shop: Shop) -> N
     [result] = check_destination_status(shop.connection, shop.settings)
 
     assert result.found == "5 rows rejected, including 2 for the account oak"
+
+
+def test_missing_and_obsolete_triggers_are_named_and_left_alone(shop: Shop) -> None:
+    shop.deploy()
+    query = "SELECT tgname FROM pg_trigger WHERE tgrelid = 'shop_order'::regclass ORDER BY 1"
+    [(name,), *_] = shop.connection.execute(query)
+    shop.connection.execute(f"ALTER TRIGGER {name} ON shop_order RENAME TO {name}_old")
+    before = shop.connection.execute(query).fetchall()
+
+    [_, missing, obsolete] = check_destinations(shop.settings)
+
+    assert (missing.level, obsolete.level) == (Severity.PROBLEM, Severity.WARNING)
+    assert all(each.found.endswith(".shop_order") and "install()" in each.advice for each in (missing, obsolete))
+    assert shop.connection.execute(query).fetchall() == before
+
+
+def test_advice_for_a_record_that_is_gone_names_link_and_repair(shop: Shop) -> None:
+    shop.deploy()
+    shop.save("customer", "1")
+    shop.deliver()
+    shop.records.clear()
+    shop.save("customer", "1", name="Ada")
+    shop.deliver()
+
+    [result] = check_destination_status(shop.connection, shop.settings)
+
+    assert shop.get_status("customer", "1").error_code == "sync_record_gone"
+    assert "link()" in result.advice
+    assert "repair()" in result.advice
