@@ -1,4 +1,4 @@
-"""Rename a destination in the database, with its deliveries, remote ids, holds and routes.
+"""Rename a destination in the database, with its deliveries, remote ids, a sync's changes, holds and routes.
 
 Everything that affects delivery moves in one transaction. The history, which may be much larger, follows in batches.
 """
@@ -97,6 +97,12 @@ _MOVE_REMOTE_IDS: Final = (
     "UPDATE outbox_event_remote_ids SET destination = %(new)s WHERE destination = %(old)s",
 )
 
+# The new name's workers report for themselves which tables lack its triggers.
+_MOVE_SYNC_CHANGES: Final = (
+    "DELETE FROM outbox_sync_changes WHERE destination = %(old)s AND type = 'unwatched'",
+    "UPDATE outbox_sync_changes SET destination = %(new)s WHERE destination = %(old)s",
+)
+
 _IS_OLD_HOLD: Final = f"""(o.scope = 'provider' AND {build_provider_part_sql("o.value")} = %(old)s
     OR o.scope = 'ordering_key' AND starts_with(o.value, %(old)s || ':'))"""
 _NEW_HOLD_VALUE: Final = "left(%(new)s || substr(o.value, length(%(old)s) + 1), 255)"
@@ -190,7 +196,7 @@ def _move_delivery_state(connection: Connection[Any], old: str, new: str, *, mer
 
     require_idle_destinations(connection, old, new)
     require_no_conflicts(connection, old, new, merge=merge)
-    execute(_DELETE_COPIES, _DELETE_BACKFILL, _MOVE_EARLIER, *_MOVE_REMOTE_IDS)
+    execute(_DELETE_COPIES, _DELETE_BACKFILL, _MOVE_EARLIER, *_MOVE_REMOTE_IDS, *_MOVE_SYNC_CHANGES)
     # The locks delay the other destinations too, so take them only for the events that were routed in the meantime.
     lock_routing(connection)
     connection.execute("LOCK TABLE outbox_event_routes IN SHARE ROW EXCLUSIVE MODE")

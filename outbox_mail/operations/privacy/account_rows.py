@@ -37,6 +37,7 @@ def build_belongs_to_account_sql(table: str, account: str | None, row: str = "t"
         EVENTS.attempts: f"""EXISTS (SELECT FROM {EVENTS.table} attempted
             WHERE attempted.id = {row}.message_id AND {_build_delivery_sql("attempted", name)})""",
         **dict.fromkeys(("outbox_event_entities", "outbox_event_remote_ids"), _build_entity_sql(row, name)),
+        "outbox_sync_changes": _build_change_sql(row, name),
         **dict.fromkeys((MAIL.holds, EVENTS.holds), f"{build_hold_account_sql(row)} = {name}"),
     }
     return f"({conditions.get(table, 'false')})"
@@ -67,6 +68,15 @@ def _build_entity_sql(row: str, name: str) -> str:
     return f"""({build_owner_sql(f"{row}.entity_id")} = {name} OR {row}.entity_type = '{FAILURE_ENTITY_TYPE}'
         AND EXISTS (SELECT FROM outbox_events report WHERE {_build_event_sql("report", name)}
             AND report.entity_type = {row}.entity_type AND report.entity_id = {row}.entity_id))"""
+
+
+def _build_change_sql(row: str, name: str) -> str:
+    """Return the condition for a sync's change. Without ``account_context``, only the row's entry names the account."""
+    return f"""{row}.account = {name} OR {row}.account = '' AND {row}.path = '' AND (
+        SELECT bool_and({build_owner_sql("entry.entity_id")} = {name}) FROM outbox_event_remote_ids entry
+        WHERE strpos(entry.entity_id, chr(31)) > 0
+            AND split_part(entry.entity_id, chr(31), 2) = {row}.value COLLATE "default"
+            AND entry.entity_type = {row}.kind AND entry.destination = {row}.destination)"""
 
 
 def build_hold_account_sql(row: str) -> str:

@@ -20,6 +20,7 @@ from outbox_mail.outbox import audit_log
 from outbox_mail.outbox.records import Outbox
 
 _STILL_STORED: Final = "it is being delivered, or was written during the erasure: run the command again"
+_OTHER_TABLES: Final = (MAIL.holds, EVENTS.holds, "email_suppressions", "email_subscriptions", "outbox_event_entities")
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +39,7 @@ class AccountErasure:
     emails: Sequence[UUID]
     events: Sequence[UUID]
     remaining: Mapping[UUID, str]
-    """The emails and events that are still stored, with the reason for each."""
+    """The emails and events that are still stored, or else the remote ids, with the reason for each."""
 
 
 def find_account_data(connection: Connection[Any], account: str) -> AccountData:
@@ -62,6 +63,8 @@ def erase_account(
             connection, ids, by=by, reason=reason, criteria=criteria, outbox=outbox, erasure_log_path=erasure_log_path
         ).done
 
+    # A sync would turn these into new events.
+    _delete_rows(connection, account, "outbox_sync_changes")
     cancel_messages(connection, MAIL, data.emails, by=by, reason=reason)
     cancel_events(connection, data.events, by=by, reason=reason)
     # The reports about messages are recognised by the events' data, so deliveries are listed before that is erased.
@@ -74,10 +77,11 @@ def erase_account(
     erase(EVENTS, deliveries)
     events = _delete_events(connection, data.events)
     left = find_account_data(connection, account)
-    remaining = dict.fromkeys([*left.emails, *left.events], _STILL_STORED)
+    # A change that was recorded meanwhile keeps its remote id, and may never become an event.
+    remaining = dict.fromkeys([*left.emails, *left.events] or left.remote_id_rows, _STILL_STORED)
     # A pause must outlast the messages that it holds, and a counter the events that it numbers.
     if not remaining:
-        _delete_other_rows(connection, account)
+        _delete_rows(connection, account, *_OTHER_TABLES)
     return AccountErasure(emails, events, remaining)
 
 
@@ -102,7 +106,7 @@ def _delete_events(connection: Connection[Any], ids: list[UUID]) -> list[UUID]:
     return deleted
 
 
-def _delete_other_rows(connection: Connection[Any], account: str) -> None:
+def _delete_rows(connection: Connection[Any], account: str, *tables: str) -> None:
     with begin_unlimited_transaction(connection):
-        for table in (MAIL.holds, EVENTS.holds, "email_suppressions", "email_subscriptions", "outbox_event_entities"):
+        for table in tables:
             connection.execute(f"DELETE FROM {table} t WHERE {build_belongs_to_account_sql(table, account)}")

@@ -13,6 +13,7 @@ from outbox_mail.config.django_settings import read_variable
 from outbox_mail.config.environment import clean_environment_value
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.events.routes import HEARTBEAT_KEY, IS_RUNNING_SQL
+from outbox_mail.events.sync_changes import build_will_be_drained_sql
 from outbox_mail.operations.actor_validation import validate_actor, validate_reason
 from outbox_mail.operations.filters import validate_text
 from outbox_mail.operations.privacy import erasure_log
@@ -98,7 +99,8 @@ _UNDELIVERED_DEPENDENTS_SQL: Final = f"""
 _NEEDS_REMOTE_ID: Final = """r.entity_type || ':' || r.entity_id = ANY (dependent.related_entities)
     AND coalesce(dependent.destination, r.destination) = r.destination"""
 
-# An undelivered event, such as a cancellation or a customer's order, still needs the remote id.
+# An undelivered event, such as a cancellation or a customer's order, still needs the remote id. So does a sync's
+# undrained change, which would otherwise create the record again, or fail to delete it.
 _ERASE_REMOTE_IDS_SQL: Final = f"""
     WITH dependent AS MATERIALIZED ({_UNDELIVERED_DEPENDENTS_SQL})
     DELETE FROM outbox_event_remote_ids r WHERE {{condition}}
@@ -107,6 +109,8 @@ _ERASE_REMOTE_IDS_SQL: Final = f"""
         WHERE e.entity_type = r.entity_type AND e.entity_id = r.entity_id AND e.data IS NOT NULL
             AND (e.routed_at IS NULL OR EXISTS (SELECT FROM {EVENTS.table} d
                 WHERE d.event_id = e.id AND d.destination = r.destination AND {_UNFINISHED})))
+    AND NOT EXISTS (SELECT FROM outbox_sync_changes c
+        WHERE {build_will_be_drained_sql("r.entity_type", "r.entity_id")} AND c.destination = r.destination)
     RETURNING r.id"""
 
 # After a failed attempt, the state of a synced row names the entities that the row links to.
@@ -123,7 +127,15 @@ _UNDELIVERED_SQL: Final = f"""
     UNION ALL SELECT coalesce(dependent.destination, ''), dependent.entity_type || ':' || dependent.entity_id
     FROM ({_UNDELIVERED_DEPENDENTS_SQL}) dependent
     WHERE EXISTS (SELECT FROM outbox_event_remote_ids r WHERE {_BY_ENTITY.format("r")} AND {_NEEDS_REMOTE_ID})
+    UNION ALL SELECT c.destination COLLATE "default", NULL FROM outbox_sync_changes c
+    WHERE {build_will_be_drained_sql("%(type)s", "%(id)s")} GROUP BY 1
     ORDER BY 1, 2"""
+
+_COUNT_UNDRAINED_SQL: Final = f"""
+    SELECT count(*) FROM (
+        {_REQUESTED_ENTITIES}
+        UNION SELECT entity_type, entity_id FROM outbox_event_remote_ids WHERE id = ANY (%(ids)s)) entity (type, id)
+    WHERE EXISTS (SELECT FROM outbox_sync_changes c WHERE {build_will_be_drained_sql("entity.type", "entity.id")})"""
 
 _DELIVERED_TO_SQL: Final = f"""
     SELECT d.destination FROM {EVENTS.table} d WHERE {_BY_ENTITY.format("d")} AND d.status = '{Status.SENT}'
@@ -144,7 +156,7 @@ class EventErasureResult:
     """``(destination, count)`` pairs for the events that were not erased because they are still undelivered.
 
     The destination is an empty string for events that have not been routed yet. The counts include other entities'
-    events that still need this entity's remote id.
+    events that still need this entity's remote id. A sync's undrained changes to the entity count as one event.
     """
     told: Sequence[str]
     """The destinations that have received some of the events, and must erase their own copies."""
@@ -188,6 +200,19 @@ def count_erasable_events(connection: Connection[Any], ids: Sequence[UUID]) -> t
         [list(ids)],
     )
     return erasable, total - erasable
+
+
+def count_undrained_entities(
+    connection: Connection[Any], entities: Collection[tuple[str, str]], remote_id_rows: Sequence[UUID]
+) -> int:
+    """Count the entities, including those of the remote ids, that have a change which a sync has yet to drain."""
+    parameters = {
+        "types": [type_ for type_, _ in entities],
+        "entity_ids": [id_ for _, id_ in entities],
+        "ids": list(remote_id_rows),
+    }
+    [(count,)] = connection.execute(_COUNT_UNDRAINED_SQL, parameters)
+    return int(count)
 
 
 def count_unrouted_events(

@@ -25,6 +25,7 @@ from outbox_mail.operations.privacy.address_matcher import AddressMatcher
 from outbox_mail.operations.privacy.affected_accounts import find_affected_accounts
 from outbox_mail.operations.privacy.erase_events import (
     count_erasable_events,
+    count_undrained_entities,
     count_unrouted_events,
     erase_person_events,
     find_failure_events,
@@ -331,6 +332,7 @@ def _require_delivered(
     messages = {id_: unfinished[id_] for id_ in sorted(unfinished.keys() - plan.scheduled.shared)}
     event_ids = [*plan.event_ids, *find_entity_events(connection, plan.ownership.entities, plan.account)]
     erasable, events = count_erasable_events(connection, event_ids)
+    events += count_undrained_entities(connection, plan.ownership.entities, plan.remote_id_rows)
     if erased is not None:
         messages = {**erased.refused, **messages}
         events += erasable

@@ -51,6 +51,7 @@ IMMUTABLE_COLUMNS: Final[Mapping[str, tuple[str, ...]]] = {
     "email_template_activations": ("reason",),
     "email_files_to_remove": ("storage_ref",),
     "outbox_event_routes": ("backfill_cursor",),
+    "outbox_sync_changes": ("value",),
 }
 """The columns that the console role cannot rewrite, or that a background job still needs. Matches are reported."""
 

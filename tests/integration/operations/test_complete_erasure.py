@@ -34,6 +34,7 @@ _FREE_OF_PERSONAL_DATA = {
     "outbox_event_entities": "entity_type",
     "outbox_event_remote_ids": "entity_type destination url_hash",
     "outbox_event_routes": "destination fingerprint events after_failure maintenance",
+    "outbox_sync_changes": "destination kind account path type",
     "outbox_holds": _HOLD_STATE,
     "outbox_event_holds": _HOLD_STATE,
     "outbox_journal": "channel action done_by",
