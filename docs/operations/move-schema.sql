@@ -14,7 +14,7 @@ DECLARE
         'outbox_event_holds', 'outbox_event_remote_ids', 'outbox_event_routes', 'outbox_events', 'outbox_holds',
         'outbox_inbox', 'outbox_journal', 'outbox_journal_guard', 'outbox_minutes', 'outbox_oauth_tokens',
         'outbox_processes', 'outbox_provider_records', 'outbox_refuse_plain_id', 'outbox_relay_state',
-        'outbox_sync_notes', 'outbox_turns'
+        'outbox_sync_capture', 'outbox_sync_changes', 'outbox_sync_notes', 'outbox_turns'
     ];
     statement text;
 BEGIN
@@ -37,4 +37,6 @@ BEGIN
     LOOP
         EXECUTE statement;
     END LOOP;
+    -- Until its path has changed, the function would fail every write to a table that a Sync watches.
+    ALTER FUNCTION outbox_mail.outbox_sync_capture() SET search_path = pg_catalog, outbox_mail, pg_temp;
 END $$;

@@ -18,10 +18,10 @@ DROP TABLE
     outbox_alembic_version, outbox_event_attempts, outbox_event_deliveries, outbox_event_deliveries_archive,
     outbox_event_entities, outbox_event_holds, outbox_event_remote_ids, outbox_event_routes, outbox_events,
     outbox_holds, outbox_inbox, outbox_journal, outbox_minutes, outbox_oauth_tokens, outbox_processes,
-    outbox_provider_records, outbox_relay_state, outbox_turns;
+    outbox_provider_records, outbox_relay_state, outbox_sync_changes, outbox_turns;
 DROP TABLE IF EXISTS email_outbox_files;
 DROP FUNCTION IF EXISTS outbox_cancel_emails, outbox_cancel_emails_v2, outbox_cancel_emails_v3, outbox_journal_guard(),
     outbox_emails_without_secrets(uuid[]), outbox_event_error_details(uuid[]), outbox_account_errors,
-    outbox_change_remote_ids, outbox_refuse_plain_id, outbox_sync_notes;
+    outbox_change_remote_ids, outbox_refuse_plain_id, outbox_sync_capture, outbox_sync_notes;
 DROP SCHEMA IF EXISTS outbox_mail;
 COMMIT;

@@ -59,11 +59,11 @@ DO $grants$
 BEGIN
 
 IF to_regclass('outbox_alembic_version') IS NOT NULL THEN
-    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num < '0030') THEN
-        RAISE 'These privileges are for revision 0030 of the outbox. Run outbox-mail migrate first.';
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num < '0031') THEN
+        RAISE 'These privileges are for revision 0031 of the outbox. Run outbox-mail migrate first.';
     END IF;
     -- After a rollback, keep the privileges on the newer schema. The statements below would revoke some.
-    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0030')
+    IF EXISTS (SELECT FROM outbox_alembic_version WHERE version_num > '0031')
         AND has_table_privilege('outbox_worker', 'email_messages', 'SELECT') THEN
         RAISE NOTICE 'A newer release has migrated the outbox, so the privileges of the roles were left as they are.';
         RETURN;
@@ -76,13 +76,13 @@ REVOKE ALL ON email_attempts, email_feedback, email_files_to_remove, email_messa
     email_template_versions, outbox_alembic_version, outbox_event_attempts, outbox_event_deliveries,
     outbox_event_deliveries_archive, outbox_event_entities, outbox_event_holds, outbox_event_remote_ids,
     outbox_event_routes, outbox_events, outbox_holds, outbox_inbox, outbox_journal, outbox_minutes, outbox_oauth_tokens,
-    outbox_processes, outbox_provider_records, outbox_relay_state FROM outbox_producer, outbox_api, outbox_relay,
-    outbox_worker, outbox_beat, outbox_console, outbox_support, outbox_author;
+    outbox_processes, outbox_provider_records, outbox_relay_state, outbox_sync_changes FROM outbox_producer, outbox_api,
+    outbox_relay, outbox_worker, outbox_beat, outbox_console, outbox_support, outbox_author;
 
 REVOKE ALL ON SEQUENCE outbox_turns_seq_seq, email_attempts_id_seq, email_template_activations_id_seq,
     outbox_event_attempts_id_seq, outbox_event_holds_id_seq, outbox_event_routes_id_seq, outbox_events_position_seq,
-    outbox_holds_id_seq, outbox_journal_id_seq FROM outbox_producer, outbox_api, outbox_relay, outbox_worker,
-    outbox_beat, outbox_console, outbox_support, outbox_author;
+    outbox_holds_id_seq, outbox_journal_id_seq, outbox_sync_changes_id_seq FROM outbox_producer, outbox_api,
+    outbox_relay, outbox_worker, outbox_beat, outbox_console, outbox_support, outbox_author;
 
 -- outbox_producer cannot read parameters or event data, or change messages except by cancelling emails.
 GRANT INSERT (id, priority, send_at, expires_at, tags, entity_type, entity_id, ordering_key, idempotency_key,
@@ -120,9 +120,11 @@ GRANT SELECT (required_entities, replaced_types, retried_types) ON outbox_events
 GRANT SELECT (destination, events, backfill_cursor, registered_at, retired_at) ON outbox_event_routes TO
     outbox_producer;
 GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, stale) ON outbox_event_remote_ids TO outbox_producer;
+GRANT SELECT (value, destination, kind, account, path) ON outbox_sync_changes TO outbox_producer;
 GRANT SELECT (revision, url_hash, assigned_at, sync_state) ON outbox_event_remote_ids TO outbox_producer;
 GRANT INSERT (entity_type, entity_id, destination, remote_id, seq, stale) ON outbox_event_remote_ids TO outbox_producer;
 GRANT UPDATE (sync_state) ON outbox_event_remote_ids TO outbox_producer;
+GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_sync_changes TO outbox_producer;
 GRANT SELECT (created_at) ON outbox_event_deliveries TO outbox_producer;
 
 -- outbox_api cannot read parameters or event data, or change messages except by cancelling emails.
@@ -158,6 +160,7 @@ GRANT SELECT (seq, position, created_at, routed_at, related_entities) ON outbox_
 GRANT SELECT (required_entities, replaced_types, retried_types) ON outbox_events TO outbox_api;
 GRANT SELECT (destination, events, backfill_cursor, registered_at, retired_at) ON outbox_event_routes TO outbox_api;
 GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, stale) ON outbox_event_remote_ids TO outbox_api;
+GRANT SELECT (value, destination, kind, account, path) ON outbox_sync_changes TO outbox_api;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version,
@@ -188,6 +191,7 @@ GRANT SELECT ON outbox_event_routes, outbox_alembic_version TO outbox_api;
 GRANT SELECT (channel, provider, has_own_url) ON outbox_provider_records TO outbox_api;
 GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, id, first_seq, assigned_seq, assigned_at, url_hash,
     stale, revision) ON outbox_event_remote_ids TO outbox_api;
+GRANT SELECT ON outbox_sync_changes TO outbox_api;
 GRANT SELECT ON email_feedback, email_suppressions TO outbox_api;
 GRANT SELECT (address, account, category, unsubscribed_at, created_at) ON email_subscriptions TO outbox_api;
 GRANT SELECT, INSERT ON email_feedback TO outbox_api;
@@ -195,6 +199,8 @@ GRANT SELECT, INSERT, UPDATE ON email_suppressions TO outbox_api;
 GRANT SELECT ON email_template_versions, email_template_files, email_template_activations TO outbox_api;
 
 -- outbox_relay cannot read addresses, parameters or event data.
+GRANT SELECT (created_at, due_at, is_bulk, destination, kind, account, path, type) ON outbox_sync_changes TO
+    outbox_relay;
 GRANT SELECT (id, status, priority, created_at, send_at, due_at, expires_at, published_at, locked_at, sent_at,
     failed_at, claims, reap_count, attempt_count, at_most_once, error_code, hold_id, ordering_key, ordering_seq, tags,
     staging, trace_context, provider, bound_until, failure_history, refund_claim, account, template, template_version,
@@ -232,7 +238,7 @@ GRANT SELECT (reason, created_at) ON email_suppressions TO outbox_relay;
 
 -- outbox_worker cannot create emails, or change their addresses or template.
 GRANT SELECT, DELETE ON email_messages, outbox_event_deliveries, outbox_events TO outbox_worker;
-GRANT SELECT, DELETE ON email_outbox_files TO outbox_worker;
+GRANT SELECT, DELETE ON email_outbox_files, outbox_sync_changes TO outbox_worker;
 GRANT UPDATE (status, due_at, expires_at, published_at, locked_at, sent_at, failed_at, claims, reap_count,
     attempt_count, at_most_once, error_code, error_message, hold_id, staging, provider, bound_until, failure_history,
     refund_claim, provider_message_id, outcomes, template_version) ON email_messages TO outbox_worker;
@@ -266,7 +272,7 @@ GRANT INSERT (id, type, version, entity_type, entity_id, seq, priority, occurred
 GRANT SELECT, INSERT, UPDATE ON outbox_event_entities TO outbox_worker;
 GRANT SELECT ON SEQUENCE outbox_turns_seq_seq, email_attempts_id_seq, email_template_activations_id_seq,
     outbox_event_attempts_id_seq, outbox_event_holds_id_seq, outbox_event_routes_id_seq, outbox_events_position_seq,
-    outbox_holds_id_seq, outbox_journal_id_seq TO outbox_worker;
+    outbox_holds_id_seq, outbox_journal_id_seq, outbox_sync_changes_id_seq TO outbox_worker;
 
 -- outbox_beat cannot read messages.
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_processes TO outbox_beat;
@@ -275,6 +281,7 @@ GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_processes TO outbox_beat;
 GRANT SELECT, DELETE ON email_messages, outbox_event_deliveries, email_attempts, outbox_event_attempts,
     email_messages_archive, outbox_event_deliveries_archive, email_search, email_search_progress TO outbox_console;
 GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_event_remote_ids TO outbox_console;
+GRANT SELECT, DELETE ON outbox_sync_changes TO outbox_console;
 GRANT UPDATE (status, due_at, expires_at, published_at, locked_at, sent_at, failed_at, claims, reap_count,
     attempt_count, at_most_once, error_code, error_message, hold_id, staging, provider, bound_until, failure_history,
     refund_claim, provider_message_id, outcomes, template_version) ON email_messages TO outbox_console;
@@ -300,7 +307,7 @@ GRANT SELECT ON outbox_provider_records TO outbox_console;
 GRANT UPDATE (state) ON outbox_provider_records TO outbox_console;
 GRANT SELECT ON outbox_event_routes TO outbox_console;
 GRANT UPDATE (retired_at) ON outbox_event_routes TO outbox_console;
-GRANT UPDATE (destination) ON outbox_event_deliveries, outbox_event_routes TO outbox_console;
+GRANT UPDATE (destination) ON outbox_event_deliveries, outbox_event_routes, outbox_sync_changes TO outbox_console;
 GRANT UPDATE (destination, provider) ON outbox_event_deliveries_archive TO outbox_console;
 GRANT DELETE ON outbox_event_routes TO outbox_console;
 GRANT SELECT ON outbox_journal TO outbox_console;
@@ -365,6 +372,7 @@ GRANT SELECT ON outbox_event_routes, outbox_alembic_version TO outbox_support;
 GRANT SELECT (channel, provider, has_own_url) ON outbox_provider_records TO outbox_support;
 GRANT SELECT (entity_type, entity_id, destination, remote_id, seq, id, first_seq, assigned_seq, assigned_at, url_hash,
     stale, revision) ON outbox_event_remote_ids TO outbox_support;
+GRANT SELECT ON outbox_sync_changes TO outbox_support;
 GRANT SELECT ON email_feedback, email_suppressions TO outbox_support;
 GRANT SELECT (address, account, category, unsubscribed_at, created_at) ON email_subscriptions TO outbox_support;
 
@@ -539,6 +547,10 @@ BEGIN
     EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', target);
     EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO outbox_producer', target);
 END;
+
+-- Creating a Sync's triggers needs this privilege. Writing to a table that has them does not.
+REVOKE ALL ON FUNCTION outbox_sync_capture() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION outbox_sync_capture() TO outbox_producer;
 
 -- The result of an action can be added to its audit log entry once. Nothing else in an entry can change.
 DO $$

@@ -873,6 +873,9 @@ CREATE TABLE outbox_event_remote_ids (
 );
 CREATE INDEX outbox_event_remote_ids_links ON outbox_event_remote_ids USING gin ((sync_state -> 'links'))
   WHERE sync_state -> 'links' IS NOT NULL;
+-- A Sync finds the account of a deleted row by its key.
+CREATE INDEX outbox_event_remote_ids_owned ON outbox_event_remote_ids (split_part(entity_id, chr(31), 2))
+  WHERE strpos(entity_id, chr(31)) > 0;
 CREATE INDEX outbox_event_remote_ids_records ON outbox_event_remote_ids USING gin ((ARRAY[remote_id, sync_state ->> 'record_id'])) WITH (fastupdate = off)
   WHERE sync_state IS NOT NULL;
 CREATE INDEX outbox_event_remote_ids_synced ON outbox_event_remote_ids (destination, entity_type, entity_id COLLATE "C")
@@ -960,6 +963,24 @@ CREATE INDEX outbox_events_type ON outbox_events (type, position)
   WHERE (routed_at IS NULL) IS FALSE;
 CREATE INDEX outbox_events_unrouted ON outbox_events (position)
   WHERE routed_at IS NULL;
+
+-- The rows that triggers have reported to a Sync, until a worker has compared them
+CREATE TABLE outbox_sync_changes (
+  value TEXT COLLATE "C" NOT NULL,
+  id BIGINT GENERATED ALWAYS AS IDENTITY,
+  created_at TIMESTAMP WITH TIME ZONE DEFAULT now() NOT NULL,
+  due_at TIMESTAMP WITH TIME ZONE DEFAULT now() NOT NULL,
+  is_bulk BOOLEAN NOT NULL,
+  destination TEXT COLLATE "C" NOT NULL,
+  kind TEXT NOT NULL,
+  account TEXT,
+  path TEXT NOT NULL,
+  type TEXT NOT NULL,
+  PRIMARY KEY (value, id)
+)
+ WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 5000, autovacuum_vacuum_cost_delay = 0, vacuum_truncate = false);
+-- The poll reads new messages from this index, oldest first. The drain reads the oldest changes of each lane.
+CREATE INDEX outbox_sync_changes_due ON outbox_sync_changes (destination, is_bulk, due_at);
 
 -- The failed attempts of the messages in outbox_event_deliveries
 CREATE TABLE outbox_event_attempts (

@@ -33,60 +33,88 @@ COMMENT = "The rows that triggers have reported to a Sync, until a worker has co
 
 OWNED_INDEX = "(split_part(entity_id, chr(31), 2)) WHERE strpos(entity_id, chr(31)) > 0"
 
-# The function runs as its owner, so it must not run its caller's code. It converts a key with concat(), because a cast
-# may be user-defined, and it reads no relation that could stand in for a transition table.
-# The column is looked up by name, so that it obstructs no migration. If it is gone, the write must still succeed.
+# outbox_mail/events/capture_function.py explains these two statements.
 FUNCTION = """\
 CREATE OR REPLACE FUNCTION outbox_sync_capture() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
-SET search_path FROM CURRENT AS $capture$
+SET search_path = pg_catalog, pg_temp AS $capture$
 DECLARE
-    change_path text := TG_ARGV[2];
-    key_column name := TG_ARGV[4];
+    key_column text := pg_catalog.quote_ident(TG_ARGV[4]);
     account_source text := TG_ARGV[5];
-    change_account text;
-    change_count bigint := 1001;
-    keys text := $$SELECT '' AS value$$;
+    change_account text := CASE WHEN account_source IN ('', '*') THEN account_source
+        WHEN account_source = 'schema' THEN CAST(TG_TABLE_SCHEMA AS text)
+        WHEN pg_catalog.strpos(account_source, '.') > 0 THEN coalesce(
+            nullif(pg_catalog.current_setting(account_source, true), ''), CASE WHEN TG_ARGV[2] <> '' THEN '*' END) END;
+    change_due_at timestamptz := CASE WHEN change_account IS NULL THEN 'infinity' ELSE pg_catalog.now() END;
+    select_keys text := 'SELECT CASE WHEN ' || key_column || ' IS NOT NULL THEN pg_catalog.concat(' || key_column
+        || ') END FROM ';
+    row_count bigint := 1001;
+    total_count bigint := coalesce(nullif(pg_catalog.current_setting('outbox_sync.change_count', true), ''), '0');
+    old_key text;
+    new_key text;
+    key text;
 BEGIN
     IF TG_OP <> 'TRUNCATE' THEN
         IF pg_catalog.to_regclass('outbox_old') IS NOT NULL OR pg_catalog.to_regclass('outbox_new') IS NOT NULL THEN
             RAISE 'A Sync reserves the relation names outbox_old and outbox_new';
         ELSIF TG_OP = 'DELETE' THEN
-            SELECT pg_catalog.count(*) INTO change_count FROM outbox_old;
+            SELECT pg_catalog.count(*) INTO row_count FROM outbox_old;
         ELSE
-            SELECT pg_catalog.count(*) INTO change_count FROM outbox_new;
+            SELECT pg_catalog.count(*) INTO row_count FROM outbox_new;
         END IF;
-        IF change_count = 0 OR NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = TG_RELID AND attname = key_column)
-        THEN
+        BEGIN
+            IF row_count = 0 OR pg_catalog.has_column_privilege(TG_RELID, TG_ARGV[4], 'SELECT') IS NULL THEN
+                RETURN NULL;
+            END IF;
+        EXCEPTION WHEN undefined_column THEN
             RETURN NULL;
-        END IF;
-        keys := $$SELECT pg_catalog.left(pg_catalog.concat(k), 500) COLLATE "C" AS value FROM (SELECT t.$$
-            || pg_catalog.quote_ident(key_column) || ' AS k FROM ' || CASE TG_OP
-                WHEN 'INSERT' THEN 'outbox_new t' WHEN 'DELETE' THEN 'outbox_old t'
-                ELSE 'outbox_new t UNION ALL SELECT t.' || pg_catalog.quote_ident(key_column) || ' FROM outbox_old t'
-            END || ') changed WHERE k IS NOT NULL GROUP BY 1';
+        END;
     END IF;
-    change_account := CASE WHEN account_source IN ('', '*') THEN account_source
-        WHEN account_source = 'schema' THEN CAST(TG_TABLE_SCHEMA AS text)
-        ELSE coalesce(nullif(pg_catalog.current_setting(account_source, true), ''),
-            CASE WHEN change_path <> '' THEN '*' END) END;
-    change_count := change_count
-        + CAST(coalesce(nullif(pg_catalog.current_setting('outbox_sync.change_count', true), ''), '0') AS bigint);
-    keys := 'INSERT INTO outbox_sync_changes (value, destination, kind, path, type, account, is_bulk, due_at) '
-        || 'SELECT value, $1, $2, $3, $4, $5, $6, $7 FROM (' || keys || ') keys';
-    EXECUTE keys USING TG_ARGV[0], TG_ARGV[1], change_path, TG_ARGV[3], change_account, change_count > 1000,
-        CASE WHEN change_account IS NULL THEN 'infinity' ELSE pg_catalog.now() END;
-    PERFORM pg_catalog.set_config('outbox_sync.change_count', CAST(change_count AS text), true),
-        (SELECT pg_catalog.count(pg_catalog.pg_notify('outbox_mail_doorbell', 'outbox_sync_changes'))
-            FROM outbox_relay_state WHERE asleep);
+    total_count := pg_catalog.set_config('outbox_sync.change_count', CAST(total_count + row_count AS text), true);
+
+    IF row_count > 1 THEN
+        EXECUTE 'INSERT INTO outbox_sync_changes (value, destination, kind, path, type, account, is_bulk, due_at)
+            SELECT value, $1, $2, $3, $4, $5, $6, $7 FROM (SELECT DISTINCT pg_catalog.left(key, 500) COLLATE "C" FROM ('
+            || CASE TG_OP WHEN 'INSERT' THEN select_keys || 'outbox_new' WHEN 'DELETE' THEN select_keys || 'outbox_old'
+                WHEN 'UPDATE' THEN select_keys || 'outbox_new UNION ALL ' || select_keys || 'outbox_old'
+                ELSE $$SELECT ''$$ END
+            || ') keys (key) WHERE key IS NOT NULL) changed (value)'
+        USING TG_ARGV[0], TG_ARGV[1], TG_ARGV[2], TG_ARGV[3], change_account, total_count > 1000, change_due_at;
+    ELSE
+        IF TG_OP <> 'INSERT' AND key_column = 'id' THEN
+            SELECT pg_catalog.concat(id) INTO old_key FROM outbox_old WHERE id IS NOT NULL;
+        ELSIF TG_OP <> 'INSERT' THEN
+            EXECUTE select_keys || 'outbox_old' INTO old_key;
+        END IF;
+        IF TG_OP <> 'DELETE' AND key_column = 'id' THEN
+            SELECT pg_catalog.concat(id) INTO new_key FROM outbox_new WHERE id IS NOT NULL;
+        ELSIF TG_OP <> 'DELETE' THEN
+            EXECUTE select_keys || 'outbox_new' INTO new_key;
+        END IF;
+        FOREACH key IN ARRAY ARRAY[old_key, nullif(new_key, old_key)] LOOP
+            CONTINUE WHEN key IS NULL;
+            INSERT INTO outbox_sync_changes (value, destination, kind, path, type, account, is_bulk, due_at)
+            VALUES (pg_catalog.left(key, 500), TG_ARGV[0], TG_ARGV[1], TG_ARGV[2], TG_ARGV[3], change_account,
+                total_count > 1000, change_due_at);
+        END LOOP;
+    END IF;
+    PERFORM pg_catalog.pg_notify('outbox_mail_doorbell', 'outbox_sync_changes') FROM outbox_relay_state WHERE asleep;
     RETURN NULL;
 END $capture$"""
 
-# The outbox's schema is the migration's whole search path. A temporary table must not come before it.
 SECURE_FUNCTION = """\
-DO $$ BEGIN
-    EXECUTE 'ALTER FUNCTION outbox_sync_capture() SET search_path = pg_catalog, ' || quote_ident(current_schema())
-        || ', pg_temp';
-    REVOKE ALL ON FUNCTION outbox_sync_capture() FROM PUBLIC;
+DO $$
+DECLARE
+    target regproc := 'outbox_sync_capture';
+    holder regrole;
+BEGIN
+    EXECUTE concat('ALTER FUNCTION ', target, ' SET search_path = pg_catalog, ',
+        (SELECT CAST(pronamespace AS regnamespace) FROM pg_proc WHERE oid = target), ', pg_temp');
+    EXECUTE concat('REVOKE ALL ON FUNCTION ', target, ' FROM PUBLIC');
+    FOR holder IN SELECT grantee FROM pg_proc p, pg_default_acl, aclexplode(defaclacl)
+        WHERE p.oid = target AND defaclrole = proowner AND defaclobjtype = 'f' AND grantee NOT IN (0, proowner)
+    LOOP
+        EXECUTE concat('REVOKE ALL ON FUNCTION ', target, ' FROM ', holder, ' CASCADE');
+    END LOOP;
 END $$"""
 
 

@@ -245,6 +245,16 @@ class OutboxRemoteId(OutboxModel):
         default_permissions = ()
 
 
+class OutboxSyncChange(OutboxModel):
+    """A change that a trigger has recorded for a ``Sync``."""
+
+    id = models.BigIntegerField(primary_key=True)
+
+    class Meta(OutboxModel.Meta):
+        db_table = "outbox_sync_changes"
+        default_permissions = ()
+
+
 class OutboxEventRoute(OutboxModel):
     """A destination's subscription to events. Running processes register their routes again."""
 

@@ -16,7 +16,6 @@ from django.db.migrations.exceptions import IrreversibleError
 
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.django.database import get_outbox_alias
-from outbox_mail.mail.cancel_function import FUNCTION_NAME
 from outbox_mail.operations.schema.migrations_folder import find_migrations_folder
 from outbox_mail.operations.schema.missing_tables import (
     build_recreate_statements,
@@ -99,7 +98,7 @@ def create_missing_tables(alias: str) -> None:
 
 
 def recreate_dropped_tables(alias: str, output: TextIO) -> None:
-    """Recreate the tables and the function that an up-to-date outbox has lost, and name them in ``output``.
+    """Recreate the tables and the functions that an up-to-date outbox has lost, and name them in ``output``.
 
     Django's record of applied migrations is no evidence of an outbox: they may have been faked, or the tables moved.
     Raises ``MigrationError`` if tables are missing from the schema of a newer release.
@@ -118,10 +117,11 @@ def _recreate_dropped_tables(cursor: Any, output: TextIO) -> None:
         for statement in build_recreate_statements(run_query, missing_tables, applied):
             cursor.execute(statement)
         output.write(f"outbox_mail: {describe_recreated_tables(missing_tables)}\n")
-    if applied == [TABLES_VERSION] and (recorded := _read_schema_version(cursor)) > TABLES_VERSION:
-        _upgrade(cursor, recorded, since=TABLES_VERSION)
+    # A revision whose function is missing does not count as applied.
+    if (recorded := _read_schema_version(cursor)) > max(applied):
+        _upgrade(cursor, recorded, since=max(applied))
         output.write(
-            f"outbox_mail: The function {FUNCTION_NAME} was missing, and has been recreated. If you use separate "
+            "outbox_mail: A function of the outbox was missing, and has been recreated. If you use separate "
             "database roles, apply the SQL printed by outbox-mail migrate --roles.\n"
         )
 

@@ -26,6 +26,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects.postgresql import ARRAY, JSON, JSONB
 
 from outbox_mail.constants import ORDERING_HOLD_ID, Priority
+from outbox_mail.events.capture_function import define_capture_function
 from outbox_mail.outbox.columns import (
     STORAGE_PARAMETERS,
     define_account_check,
@@ -295,6 +296,7 @@ outbox_sync_changes: Final = Table(
         "vacuum_truncate": "false",
     },
 )
+define_capture_function(outbox_sync_changes)
 
 _DELIVERIES: Final = "outbox_event_deliveries"
 

@@ -81,7 +81,7 @@ def test_table_of_the_same_name_in_another_schema_is_kept(database: Connection, 
     database.execute("DROP SCHEMA mail")
 
 
-@pytest.mark.parametrize("obstacle", ["email", "event", "foreign key", "view"])
+@pytest.mark.parametrize("obstacle", ["email", "event", "foreign key", "view", "trigger"])
 def test_nothing_is_dropped_while_it_is_needed(database: Connection, empty_url: str, obstacle: str) -> None:
     migrate(empty_url)
     if obstacle == "email":
@@ -90,6 +90,9 @@ def test_nothing_is_dropped_while_it_is_needed(database: Connection, empty_url: 
         emit(database, "order.placed", {}, entity=("order", 1))
     elif obstacle == "foreign key":
         database.execute("CREATE TABLE orders (email_id uuid REFERENCES outbox_mail.email_messages)")
+    elif obstacle == "trigger":
+        database.execute("CREATE TABLE orders (id int)")
+        database.execute("CREATE TRIGGER t AFTER TRUNCATE ON orders EXECUTE FUNCTION outbox_mail.outbox_sync_capture()")
     else:
         database.execute("CREATE VIEW blocked AS SELECT * FROM outbox_mail.email_suppressions")
     before = list_objects(database)

@@ -257,6 +257,7 @@ _READ_STATUSES: Final = (
     Grant(_READ, ("outbox_events",), ("required_entities", "replaced_types", "retried_types")),
     Grant(_READ, _ROUTES, ("destination", "events", "backfill_cursor", "registered_at", "retired_at")),
     Grant(_READ, _REMOTE_IDS, ("entity_type", "entity_id", "destination", "remote_id", "seq", "stale")),
+    Grant(_READ, _SYNC_CHANGES, ("value", "destination", "kind", "account", "path")),
 )
 
 _PRODUCER: Final = (

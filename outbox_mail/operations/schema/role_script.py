@@ -7,6 +7,7 @@ from typing import Final
 
 from outbox_mail.constants import VERSION_TABLE
 from outbox_mail.errors import UsageError
+from outbox_mail.events.capture_function import CAPTURE_FUNCTION
 from outbox_mail.events.error_details import build_error_details_function_sql
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.mail.cancel_function import build_grant_function_sql
@@ -82,6 +83,12 @@ END $$;
 REVOKE ALL ON FUNCTION {FUNCTION_NAME}(uuid[]) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION {FUNCTION_NAME}(uuid[]) TO {{role}};"""
 
+# A restore without privileges lets every role use the function.
+_CAPTURE_FUNCTION_SQL: Final = f"""\
+-- Creating a Sync's triggers needs this privilege. Writing to a table that has them does not.
+REVOKE ALL ON FUNCTION {CAPTURE_FUNCTION}() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION {CAPTURE_FUNCTION}() TO {{role}};"""
+
 
 def build_roles_sql(schema: str = "", *, prefix: str | None = None) -> str:
     """Return a SQL script that creates a least-privilege database role for each component.
@@ -121,8 +128,7 @@ def _generate_role_statements(schema: str, prefix: str) -> Iterator[str]:
     yield build_account_errors_function_sql(f"{prefix}producer", MAIL, EVENTS)
     yield build_change_function_sql(f"{prefix}producer")
     yield build_notes_function_sql(f"{prefix}producer")
-    # Only creating a trigger needs this privilege. Firing one does not.
-    yield f"GRANT EXECUTE ON FUNCTION outbox_sync_capture() TO {prefix}producer;"
+    yield _CAPTURE_FUNCTION_SQL.format(role=f"{prefix}producer")
     yield AUDIT_LOG_GUARD_SQL
     yield "END $grants$;"
     yield "COMMIT;"

@@ -9,6 +9,7 @@ from typing import Final
 
 from outbox_mail.config.database_schema import DEFAULT_SCHEMA, SCHEMA_VARIABLE, quote_schema, read_schema
 from outbox_mail.errors import MigrationError
+from outbox_mail.events.capture_function import CAPTURE_FUNCTION
 from outbox_mail.mail.cancel_function import CANCEL_FUNCTIONS
 from outbox_mail.outbox.db.application_database import find_sqlstate
 from outbox_mail.outbox.db.schema_location import OUTBOX_SCHEMAS_SQL, VISIBLE_SCHEMA_SQL, probed_schemas
@@ -73,7 +74,8 @@ DECLARE
     target regprocedure;
 BEGIN
     FOR target IN SELECT p.oid FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace
-        WHERE n.nspname = current_schema() AND p.proname = ANY ('{{{",".join(CANCEL_FUNCTIONS)}}}')
+        WHERE n.nspname = current_schema()
+            AND p.proname = ANY ('{{{",".join((*CANCEL_FUNCTIONS, CAPTURE_FUNCTION))}}}')
             AND pg_has_role(p.proowner, 'USAGE') AND ('search_path=' || path = ANY (p.proconfig)) IS NOT TRUE
     LOOP
         EXECUTE 'ALTER FUNCTION ' || target || ' SET search_path = ' || path;

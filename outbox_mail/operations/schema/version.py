@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from outbox_mail.constants import APPLICATION_CANCELLING_CODE, VERSION_TABLE
+from outbox_mail.events.capture_function import CAPTURE_FUNCTION
 from outbox_mail.mail.cancel_function import FUNCTION_NAME, V2_FUNCTION_NAME, V3_FUNCTION_NAME
 from outbox_mail.outbox.db.schema_location import QueryRunner
 
@@ -59,12 +60,14 @@ _ADDRESS_VERSION: Final = "0029"
 """The revision from which emails are found by recipient, and store their subjects."""
 _SYNC_DELIVERIES_VERSION: Final = "0030"
 """The revision that indexes the deliveries of syncs."""
+_CAPTURE_VERSION: Final = "0031"
+"""The revision that adds the table and the trigger function for a sync's changes."""
 LATEST_VERSION: Final = "0031"
 """The last revision that this release contains, which its services and commands require."""
 LATER_TABLES: Final = {
     "email_outbox_files": _ATTACHMENTS_VERSION,
     "email_subscriptions": _CATEGORY_VERSION,
-    "outbox_sync_changes": LATEST_VERSION,
+    "outbox_sync_changes": _CAPTURE_VERSION,
 }
 """Maps each table that is newer than ``TABLES_VERSION`` to the revision that creates it."""
 
@@ -103,6 +106,9 @@ _HAS_SUBJECT_SQL: Final = """
 _HAS_SYNC_DELIVERIES_INDEX_SQL: Final = """
     SELECT true FROM pg_index JOIN pg_class c ON c.oid = indexrelid
     WHERE indrelid = to_regclass('outbox_event_deliveries') AND c.relname = 'outbox_event_deliveries_sync'"""
+_HAS_OWNED_INDEX_SQL: Final = """
+    SELECT true FROM pg_index JOIN pg_class c ON c.oid = indexrelid
+    WHERE indrelid = to_regclass('outbox_event_remote_ids') AND c.relname = 'outbox_event_remote_ids_owned'"""
 
 
 def find_newer_revision(applied: Sequence[str]) -> str | None:
@@ -126,7 +132,7 @@ def read_current_revisions(run_query: QueryRunner) -> list[str]:
     If the version table is missing or unreadable, the revision is determined from the tables and columns that exist.
     The version table is missing if the application created the outbox tables from the SQLAlchemy metadata.
 
-    A restore of selected tables leaves out the functions behind ``cancel()``. Their revisions and the later ones,
+    A restore of selected tables leaves out the outbox's functions. Their revisions and the later ones,
     which can safely run again, then count as not applied.
     """
     recorded = _read_recorded_revisions(run_query)
@@ -200,7 +206,7 @@ def _find_index_revision(run_query: QueryRunner) -> str:
         _CATEGORY_VERSION: all(run_query(_HAS_SUBJECT_SQL))
         and any("recipients" in each for each in _read_function_source(run_query, V3_FUNCTION_NAME)),
         _ADDRESS_VERSION: any(run_query(_HAS_SYNC_DELIVERIES_INDEX_SQL)),
-        _SYNC_DELIVERIES_VERSION: _has_function(run_query, "outbox_sync_capture"),
+        _SYNC_DELIVERIES_VERSION: any(run_query(_HAS_OWNED_INDEX_SQL)) and _has_function(run_query, CAPTURE_FUNCTION),
     }
     return next((revision for revision, is_past in is_superseded.items() if not is_past), LATEST_VERSION)
 
@@ -213,6 +219,8 @@ def _find_intact_revision(run_query: QueryRunner, recorded: str) -> str:
         return min(recorded, _REPLACES_VERSION)
     if not _has_function(run_query, V3_FUNCTION_NAME):
         return min(recorded, _LANES_VERSION)
+    if not _has_function(run_query, CAPTURE_FUNCTION):
+        return min(recorded, _SYNC_DELIVERIES_VERSION)
     return recorded
 
 

@@ -206,7 +206,14 @@ def test_manual_moves_an_outbox_that_default_grants_expose(database_url, connect
         [finding] = check_default_grants(ours)
     assert "anon" in finding.found
 
+    connection.execute(
+        """CREATE TRIGGER watch AFTER INSERT ON orders REFERENCING NEW TABLE AS outbox_new
+            EXECUTE FUNCTION outbox_sync_capture('erp', 'order', '', 'saved', 'id', '')"""
+    )
+
     connection.execute((root / "docs/operations/move-schema.sql").read_bytes())
+    connection.execute("INSERT INTO orders VALUES (42)")
+    assert connection.execute("SELECT value FROM outbox_mail.outbox_sync_changes").fetchall() == [("42",)]
     assert InProcessRunner(OUTBOX_MAIL_DATABASE_URL=database_url)("migrate").code == 0
     connection.execute(build_roles_sql().encode())
 

@@ -1,4 +1,4 @@
-"""Migration 0023 adds its column with a brief lock, and it and 0030 build their indexes concurrently."""
+"""Migration 0023 adds its column with a brief lock, and it, 0030 and 0031 build their indexes concurrently."""
 
 import psycopg
 import pytest
@@ -8,7 +8,7 @@ from outbox_mail.operations.migrate import migrate
 from tests.support.downgrades import downgrade
 from tests.support.event_worker import Connection
 
-INDEXES = {f"outbox_event_remote_ids_{name}": True for name in ("links", "synced", "records")}
+INDEXES = {f"outbox_event_remote_ids_{name}": True for name in ("links", "synced", "records", "owned")}
 
 
 def read_validity(connection: Connection) -> dict[str, bool]:
@@ -74,3 +74,18 @@ def test_index_of_sync_deliveries_is_built_without_blocking_writes(
     assert migrate(database_url)[0].id == "0030"
 
     assert connection.execute(find_index).fetchall() == [("outbox_event_deliveries_sync", True)]
+
+
+def test_index_of_owned_ids_is_built_although_the_metadata_has_created_the_function(
+    connection: Connection, database_url: str
+) -> None:
+    connection.execute("DROP TABLE outbox_alembic_version; DROP INDEX outbox_event_remote_ids_owned")
+    with connection.transaction():
+        connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        connection.execute("SELECT 1")
+        with pytest.raises(MigrationError, match="blocked an index build"):
+            migrate(database_url, wait_seconds=0.1)
+
+    assert migrate(database_url)[0].id == "0031"
+
+    assert read_validity(connection) == INDEXES

@@ -207,6 +207,12 @@ class MissingTableTests(TestCase):
         assert "--roles" in migrate(verbosity=0)
         assert cancel(connection, id=id_).cancelled == [id_]
 
+    def test_migrate_recreates_the_trigger_function(self) -> None:
+        execute("DROP FUNCTION outbox_sync_capture")
+
+        assert "--roles" in migrate(verbosity=0)
+        assert execute("SELECT to_regproc('outbox_sync_capture') IS NOT NULL") == [(True,)]
+
     def test_migrate_stops_at_plain_account_ids(self) -> None:
         migrate("outbox_mail", "0028")
         execute("DROP FUNCTION outbox_refuse_plain_id CASCADE; UPDATE outbox_alembic_version SET version_num = '0026'")
