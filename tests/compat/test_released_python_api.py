@@ -9,7 +9,7 @@ import pytest
 
 from tests.compat.interface import is_compatible, list_parameters
 from tests.support.releases import read_manual, run_script
-from tests.support.upgrade_steps import REMOVED_ARGUMENTS, REMOVED_NAMES
+from tests.support.upgrade_steps import CHANGED_SIGNATURES, REMOVED_ARGUMENTS, REMOVED_NAMES
 
 
 def read_code(release: Path) -> str:
@@ -49,7 +49,8 @@ def test_public_names_keep_their_members_and_arguments(root: Path, previous_rele
         for name, parameters in old.items()
         if name in new and parameters is not None and not name.startswith("outbox_mail.outbox.signals.")
     }
-    assert [name for name in called if not is_compatible(called[name], new[name])] == []
+    incompatible = [name for name in called if not is_compatible(called[name], new[name])]
+    assert incompatible == [name for name in called if re.fullmatch(CHANGED_SIGNATURES, name)]
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""A ``Sync`` carries on from the state and the waiting events that a release has stored."""
+"""A ``Sync`` carries on from the state and the waiting events that a release has stored, and misses no change."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -50,9 +50,27 @@ erp = Sync("erp", Erp, [customers], sessions=Session)
 erp.watch()
 
 def save(id_, **fields):
-    Base.metadata.create_all(engine)
     with Session.begin() as session:
         session.merge(Customer(id=id_, **fields))
+
+def create_tables():
+    Base.metadata.create_all(engine)
+
+def try_old_calls():
+    errors = []
+    with Session() as session:
+        for call in (
+            lambda: erp.changed(session, "customer", [7]),
+            lambda: erp.deleted(session, "customer", [7]),
+            lambda: erp.receiving(session),
+            lambda: erp.areceiving(session),
+            lambda: erp.watch(Session),
+        ):
+            try:
+                call()
+            except Exception as error:
+                errors.append(type(error).__name__)
+    return errors
 
 def catch_up():
     return erp.catch_up().emitted
@@ -97,25 +115,36 @@ def list_customers(erp: MockRestErp) -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("version", list_versions(since="0.9.0"))
-def test_only_the_waiting_changes_are_sent(
+def test_upgrade_loses_no_change(
     checkout_of: Callable[[str], Path], version: str, new: Deployment, erp: MockRestErp
 ) -> None:
-    with deploy_release(checkout_of(version), new) as old, open_shell(old.root, old.environment) as old_shell:
+    with (
+        deploy_release(checkout_of(version), new) as old,
+        open_shell(old.root, old.environment) as old_shell,
+        open_shell(new.root, new.environment) as shell,
+    ):
         old_shell.run("migrate")
-        old_shell.call("call", "upgraded_shop:save", 7, name="Ada", phone="1")
-        deliver(old, 1)
-        # Only the stored state shows that the shop has not changed the phone number, which the ERP's users have.
-        [record] = erp.find("customers", 7)
-        erp.tables["customers"][record["id"]]["phone"] = "2"
+        old_shell.call("call", "upgraded_shop:create_tables")
+        for id_, name in [(5, "Eve"), (6, "Fay"), (7, "Ada")]:
+            old_shell.call("call", "upgraded_shop:save", id_, name=name, phone="1")
+        deliver(old, 3)
+        # Only the stored state shows that the shop has not changed the phone numbers, which the ERP's users have.
+        for record in erp.tables["customers"].values():
+            record["phone"] = "2"
         old_shell.call("call", "upgraded_shop:save", 7, name="Ayşe")
-        old_shell.call("call", "upgraded_shop:save", 8, name="Ben", phone="3")
 
-    with open_shell(new.root, new.environment) as shell:
         shell.run("migrate")
-        deliver(new, 3)
+        old_shell.call("call", "upgraded_shop:save", 8, name="Ben", phone="3")
+        assert new.query("SELECT entity_id FROM outbox_events WHERE routed_at IS NULL ORDER BY 1") == [("7",), ("8",)]
+
+        # The new release has no hooks, and no worker has installed its triggers yet.
+        shell.call("call", "upgraded_shop:save", 6, name="Fatma")
+        assert new.query("SELECT FROM outbox_sync_changes") == []
+        deliver(new, 6)
 
         assert shell.call("call", "upgraded_shop:catch_up") == 0
-    assert list_customers(erp) == [("Ayşe", "2"), ("Ben", "3")]
+        assert shell.call("call", "upgraded_shop:try_old_calls") == ["AttributeError"] * 2 + ["TypeError"] * 3
+    assert sorted(list_customers(erp)) == [("Ayşe", "2"), ("Ben", "3"), ("Eve", "2"), ("Fatma", "2")]
 
 
 def test_sync_takes_over_the_remote_ids_of_a_finished_recipe(

@@ -7,12 +7,16 @@ REMOVED_NAMES = (
     r"testing\.dev(\.\w+)?",
     # A complaint stops only optional email.
     r"(MessageRequest|django\.EmailBackend):essential",
+    # Triggers report every change.
+    r".*\.Sync:a?(changed|deleted)",
     # Aliases of former names, which the manual mentions only in other senses.
     r"operations\.doctor\.examine\.examine",
     r".*\.(Deadline:(require|share)|OutgoingEvent:received|Mailbox:header|HeaderError:place|(Manifests|Signals):of)",
     r".*\.(Templates:(names|policy)|ApiServer:(pop|take)|Reply:content)",
 )
 """Patterns for the names in ``outbox_mail`` that no longer exist."""
+CHANGED_SIGNATURES = r".*\.Sync:(watch|a?receiving)"
+"""Triggers see every session, so ``watch()`` takes none, and ``receiving()`` must name its row."""
 REMOVED_ARGUMENTS = {"copies_matter", "made_of", "remains", "stand_ins", "waits_alone"}
 """The former names of fields, which constructors accepted as keywords."""
 REMOVED_ARGUMENTS |= {"essential"}
