@@ -12,13 +12,13 @@ from outbox_mail.sync.transitions import end_creation, is_same_attempt
 
 
 class RecordTakenError(ProviderError):
-    """Raised if ``match()`` has found a record that is another row's, or was until that row was deleted."""
+    """Raised if ``match()`` has found a record that is another row's, or that the sync has deleted with its row."""
 
     def __init__(self, key: Key, record_id: str | None, owner: Key) -> None:
         super().__init__(
             "sync_record_taken",
-            f"{key} matches the record {record_id} of {owner}. To use it for this row, call link(), and then repair() "
-            "if it is to get this row's values. Otherwise correct one of the rows, and requeue the event",
+            f"{key} matches the record {record_id} of {owner}. To share it, call link(). If that row was deleted, "
+            "repair() then gives it this row's values. Otherwise correct one of the rows, and requeue the event",
             error_class=ErrorClass.PERMANENT,
         )
 
@@ -26,11 +26,15 @@ class RecordTakenError(ProviderError):
 def find_owners(store: Store, matches: Mapping[Key, RecordState]) -> dict[Key, Key]:
     """Return the other row whose record each row has matched, if there is one. The rows have one kind and account."""
     kind, _, account = next(iter(matches))
-    entries = store.read_holders(kind, account, {str(each.id) for each in matches.values()})
-    # The holders are read first, so a row whose deletion finishes in between is still found by its reference.
-    references = {each.reference for each in matches.values() if each.reference and each.reference.isprintable()}
-    entries |= store.read([Key(kind, reference, account) for reference in references])
-    owners = {}
+    record_ids = {str(each.id) for each in matches.values()}
+    # Each read finds a later phase of a record, so a row whose attempt finishes in between is still found.
+    named = {
+        Key(kind, each.reference, account): each.id
+        for each in matches.values()
+        if each.reference and each.reference.isprintable()
+    }
+    owners = {named[key]: key for key, entry in store.read(named).items() if entry.state.attempt.creation_ends_at}
+    entries = store.read_holders(kind, account, record_ids) | store.read_former_holders(kind, account, record_ids)
     for other, entry in entries.items():
         if other not in matches or entry.state.record.deleted_id:
             owners[entry.state.record.id or entry.state.record.deleted_id] = other

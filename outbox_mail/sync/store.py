@@ -89,6 +89,11 @@ _LIST_CLAIMING_SQL: Final = """
     WHERE sync_state IS NOT NULL AND ARRAY[remote_id, sync_state ->> 'record_id'] && CAST(%(record_ids)s AS text[])
         AND (destination || ' ' || entity_type) = %(destination)s || ' ' || %(kind)s"""
 
+_LIST_DELETING_SQL: Final = """
+    SELECT entity_id FROM outbox_event_remote_ids
+    WHERE sync_state -> 'deleted_id' IS NOT NULL AND sync_state ->> 'deleted_id' = ANY (CAST(%(record_ids)s AS text[]))
+        AND (destination || ' ' || entity_type) = %(destination)s || ' ' || %(kind)s"""
+
 # In the C collation, the entities of one account are adjacent.
 _LIST_SYNCED_SQL: Final = """
     SELECT entity_id FROM outbox_event_remote_ids
@@ -240,6 +245,12 @@ class Store:
         keys = [Key.from_entity(kind, entity_id) for (entity_id,) in found]
         entries = self.read([key for key in keys if key.account == account])
         return {key: entry for key, entry in entries.items() if entry.state.record.id in record_ids}
+
+    def read_former_holders(self, kind: str, account: str | None, record_ids: Collection[str]) -> dict[Key, Entry]:
+        """Return the entries of the account's rows for which the sync has deleted one of these records."""
+        found = self.query(_LIST_DELETING_SQL, kind=kind, record_ids=encode_array(list(record_ids)))
+        keys = [Key.from_entity(kind, entity_id) for (entity_id,) in found]
+        return self.read([key for key in keys if key.account == account])
 
     def list_synced(self, kind: str, account: str | None, after: Key | None, limit: int) -> list[Key]:
         """Return a page of the rows that have a state. With ``account``, return only that account's."""

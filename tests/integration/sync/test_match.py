@@ -300,6 +300,34 @@ def test_matched_record_receives_what_changed_after_the_rows_first_event(shop: L
     assert shop.erp.tables["customers"][id_] == before | {"phone": "1"}
 
 
+@pytest.mark.parametrize("batch_size", [1, 10])
+def test_record_of_a_creation_without_a_response_is_not_taken(shop: LocalShop, batch_size: int) -> None:
+    shop.deploy(*build_kinds(batch_size), api=MatchingErp)
+    shop.save("customer", 7, name="Ada", email=ADA)
+    shop.erp.lose_response("POST", "customers")
+    shop.attempt("customer", 7)
+
+    shop.save_all("customer", {8: {"name": "Bob", "email": ADA}, 9: {}})
+    shop.attempt("customer", 8)
+    shop.let_time_pass()
+
+    assert shop.deliver() == ["customer sync_record_taken"]
+    assert shop.get_status("customer", 8).state == "failed"
+
+
+def test_archived_record_without_a_reference_is_not_taken(shop: LocalShop) -> None:
+    shop.erp.drops_references = True
+    shop.deploy(*build_kinds(), api=type("ArchivingErp", (MatchingErp,), {"delete": lambda *_: None}))
+    shop.save("product", 1, name="Tea", sku="X")
+    shop.deliver()
+    shop.delete("product", 1)
+    shop.deliver()
+
+    shop.save("product", 2, name="Rice", sku="X")
+
+    assert shop.deliver() == ["product sync_record_taken"]
+
+
 INVALID_RESULTS = {
     "records without rows": lambda _rows, record: [record],
     "a record": lambda _rows, record: record,

@@ -52,7 +52,8 @@ def test_outcomes_are_stored_without_a_socket_or_a_pause(shop: GuideShop, monkey
     }
     assert result.get_row("product", 2).error.code == get_status(shop, "product", 2).error_code == "http_422"
     assert "The name is empty" in get_status(shop, "product", 2).error_detail
-    assert result.get_row("order", 42).remote_id == get_status(shop, "order", 42).remote_id == "903"
+    assert result.get_row("order", 42).remote_id == get_status(shop, "order", 42).remote_id
+    assert result.get_row("order", 42).remote_id == str(shop.erp.get("orders", 42)["id"])
     assert (shop.sync.catch_up().emitted, shop.sync.catch_up().skipped) == (0, 1)
     assert run_sync(shop.sync).rows == []
 

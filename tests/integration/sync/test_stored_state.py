@@ -13,10 +13,8 @@ from outbox_mail.events.retention import apply_event_retention
 from outbox_mail.events.tables import outbox_event_remote_ids
 from outbox_mail.operations.auth.console_users import read_users_file
 from outbox_mail.operations.doctor.events import check_renamed_destinations
-from outbox_mail.operations.migrate import migrate
 from outbox_mail.operations.schema.role_script import build_roles_sql
 from outbox_mail.outbox.signals import Signals
-from tests.support.downgrades import downgrade
 from tests.support.fixtures.console import _extend_page_budgets, browse
 from tests.support.logins import build_role_url
 from tests.support.stored_sync import REJECTED_NAME, Shop, shop
@@ -142,17 +140,15 @@ def test_console_shows_a_support_user_no_digest(synced: Shop, browse, tmp_path) 
 
 def test_events_wait_for_the_roles(shop: Shop) -> None:
     remedy = "migrate --roles"
-    downgrade(shop.database_url, "0022")
-    shop.connection.execute("DROP FUNCTION outbox_sync_notes")
-    shop.connection.execute(
-        "REVOKE INSERT, SELECT (revision, url_hash, assigned_at) ON outbox_event_remote_ids FROM outbox_producer"
-    )
-    migrate(shop.database_url)
     shop.deploy()
     for id_ in "12":
         shop.save("customer", id_, name="Ada")
     shop.save("customer", "1", note="regular")
     shop.delete("customer", "2")
+    shop.connection.execute("DROP FUNCTION outbox_sync_notes")
+    shop.connection.execute(
+        "REVOKE INSERT, SELECT (revision, url_hash, assigned_at) ON outbox_event_remote_ids FROM outbox_producer"
+    )
 
     assert shop.deliver() == []
     statuses = [shop.get_status("customer", id_) for id_ in "12"]
@@ -161,7 +157,6 @@ def test_events_wait_for_the_roles(shop: Shop) -> None:
     with pytest.raises(ConfigurationError, match=remedy):
         shop.sync.catch_up()
 
-    migrate(shop.database_url)
     shop.connection.execute(build_roles_sql().encode())
     # The circuit breaker would close by itself at its next probe.
     shop.run("resume", "destination", "erp", *REASON)

@@ -105,6 +105,8 @@ def test_store_reads_only_the_rows_that_it_asks_for(populated_db, plans) -> None
         assert len(store.read_notes(dict.fromkeys(KEYS, 1))) == 50
         assert store.read_last_sequence(KEYS[0]) == 1
         assert store.read_holders("order", "acme", ["901", "902"]) == {}
+        assert store.read_former_holders("order", "acme", ["901", "902"]) == {}
+        assert len(store.list_owned("order", ["7", "8"])) == 4
         assert len(store.list_known(KEYS)) == 50
         assert store.list_linking([Key("customer", "100", None)]) == [Key("order", "100", None)]
         assert len(store.list_synced("order", None, KEYS[30], 50)) == 50
