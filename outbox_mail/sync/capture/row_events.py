@@ -26,7 +26,8 @@ class RowChangedError(Exception):
 def emit_for_changes(source: Source, store: Store, group: ChangeGroup, taken: Sequence[Change]) -> None:
     """Emit the events for changes whose values are the keys of rows."""
     kind, account = source.kinds[group.kind], group.account or None
-    by_reference = {reference: each for each in taken if (reference := source.find_reference(kind, each.value))}
+    references = [(source.find_reference(kind, each.value), each) for each in taken]
+    by_reference = {reference: each for reference, each in references if reference is not None}
     snapshots = _lock(source, store, _list_known(source, store, kind, by_reference, account))
     found = {key.reference for key, each in snapshots.items() if each.row.key == key}
     unknown = {reference: each for reference, each in by_reference.items() if reference not in found}

@@ -101,8 +101,11 @@ def _find_tables(source: Source, handle: Any, watch: Watch) -> list[_FoundTable]
     is_by_schema = source.get_account_source(source.kinds[watch.kind]) == BY_SCHEMA
     parameters = {"name": table.name, "column": watch.column.name, "table": "" if is_by_schema else table.to_regclass()}
     found = make_statement_runner(handle)(Statement(_FIND_TABLES_SQL, parameters, uses_search_path=True))
+    # In an account's context, the schema of the kind's own table is translated to that account's.
+    own_table = source.orm.translate_table(handle, source.orm.list_keys(source.kinds[watch.kind])[0].table)
+    shared_schemas = {"public", watch.column.table.schema} | ({table.schema} - {own_table.schema})
     return [
-        _FoundTable(Table(schema, name), is_table, has_row_security, names, schema in {"public", table.schema})
+        _FoundTable(Table(schema, name), is_table, has_row_security, names, schema in shared_schemas)
         for schema, name, is_table, has_row_security, names in found
     ]
 
