@@ -1,7 +1,8 @@
 """Count what an idle installation asks of PostgreSQL and Redis, and time an occasional email.
 
 Each installation runs one relay, one worker and beat at default settings, on its own servers. They all run side by
-side with a plain Celery worker and beat, which have Celery's defaults and no schedule.
+side with a plain Celery worker and beat, which have Celery's defaults and no schedule. One of them has a ``Sync``,
+whose cost is its difference from the one with an ordinary destination.
 """
 
 import random
@@ -20,6 +21,7 @@ from benchmarks import service
 from benchmarks.harness import AtMost, Target, build_parser, report
 from benchmarks.infrastructure import ROOT, Testbed, start_testbed
 from benchmarks.latency import make_outbox_sender, wait_for_arrival
+from benchmarks.sync_batches_app import ROWS_PER_REQUEST, Base, build_sync
 from benchmarks.version_comparison import ComparisonError, Version, prepare_versions
 from outbox_mail import Priority
 from outbox_mail.testing.waiting import wait_until
@@ -27,6 +29,7 @@ from outbox_mail.testing.waiting import wait_until
 REFERENCE: Final = "619e609a"
 TARGETS: Final[Mapping[str, Target]] = {
     "transactions_per_second": AtMost(3),
+    "sync_transactions_per_second": AtMost(0.25),
     "redis_connections": AtMost(10),
     "redis_commands_vs_celery": AtMost(1.5),
     "latency_p50_vs_commit": AtMost(1),
@@ -41,6 +44,10 @@ _CELERY: Final = (sys.executable, "-m", "celery")
 _DESTINATION: Final = {
     "OUTBOX_MAIL_DESTINATIONS": str(ROOT / "benchmarks" / "destinations.toml"),
     "SINK_SECRET": "whsec_" + "A" * 44,
+}
+_SYNC: Final = {
+    "OUTBOX_MAIL_DESTINATIONS": str(ROOT / "benchmarks" / "idle_sync.toml"),
+    "SHOP_BATCH_SIZE": str(ROWS_PER_REQUEST),
 }
 
 
@@ -84,6 +91,19 @@ def start_installation(
             wait_until(lambda: connection.execute("SELECT FROM outbox_processes").rowcount >= 3, 90, "every process")
         client = running.enter_context(redis.Redis.from_url(testbed.broker.url))
         yield Installation(name, testbed, client, sink.journal)
+
+
+@contextmanager
+def start_sync_installation(version: Version) -> Iterator[Installation]:
+    """Run an installation whose only destination is a ``Sync``, with its tables and triggers."""
+    with start_installation("with a Sync", version, celery=service.WORKER[:1], **_SYNC) as installation:
+        sync, sessions = build_sync(installation.testbed.postgres.url, ROWS_PER_REQUEST)
+        engine = sessions.kw["bind"]
+        with engine.begin() as connection:
+            Base.metadata.create_all(connection)
+            sync.install(connection)
+        engine.dispose()
+        yield installation
 
 
 @contextmanager
@@ -155,12 +175,15 @@ def measure(current: Version, reference: Version, seconds: float) -> dict[str, f
             start_installation(
                 "with an event destination", current, celery=service.WORKER[:1], **_DESTINATION
             ) as events,
+            start_sync_installation(current) as sync,
             start_installation("in an application's prefork worker", current, celery=application) as prefork,
         ):
-            used, _, plain_used, *_ = measure_usage([ours, theirs, plain, events, prefork], seconds)
+            installations = [ours, theirs, plain, events, sync, prefork]
+            used, _, plain_used, events_used, sync_used, _ = measure_usage(installations, seconds)
         our_seconds, their_seconds = measure_latency([ours, theirs], seconds * 1.25)
     return {
         "transactions_per_second": used["transactions"],
+        "sync_transactions_per_second": sync_used["transactions"] - events_used["transactions"],
         "redis_connections": used["connections"],
         "redis_commands_vs_celery": used["commands"] / plain_used["commands"],
         "latency_p50_vs_commit": our_seconds / their_seconds,

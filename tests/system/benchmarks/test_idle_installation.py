@@ -2,11 +2,13 @@
 
 from pathlib import Path
 
+import psycopg
 import pytest
 
 from benchmarks import idle
 from benchmarks.infrastructure import ROOT
 from benchmarks.version_comparison import Version
+from outbox_mail.testing.waiting import wait_until
 
 
 @pytest.mark.release
@@ -21,3 +23,14 @@ def test_installation_is_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert used["transactions"] > 0
     assert used["commands"] > 0
     assert 0 < used["connections"] <= 10
+
+
+@pytest.mark.release
+def test_installation_with_a_sync_drains_a_change(tmp_path: Path) -> None:
+    with (
+        idle.start_sync_installation(Version("ours", ROOT, tmp_path / "imports.log")) as installation,
+        psycopg.connect(installation.testbed.postgres.url, autocommit=True) as connection,
+    ):
+        connection.execute("INSERT INTO shop_product VALUES (1, 100)")
+
+        wait_until(lambda: connection.execute("SELECT FROM outbox_events").rowcount, 60)
