@@ -111,6 +111,7 @@ def shop(deployment: Deployment, tryton: Tryton, proxy: LossyProxy, monkeypatch:
     monkeypatch.setenv("SHOP_DATABASE_URL", deployment.database_url)
     Base.metadata.create_all(engine)
     share_master_data(tryton)
+    assert tryton_sync.catch_up().emitted == 0
     configure_example(deployment, "tryton", proxy)
     deployment.environment |= {"TRYTON_USER": USER, "TRYTON_PASSWORD": PASSWORD}
     deployment.environment["SHOP_DATABASE_URL"] = deployment.database_url
@@ -127,6 +128,7 @@ def share_master_data(tryton: Tryton) -> None:
     )
     tables = [("customer", Customer, "party_party"), ("product", Product, "product_product")]
     with Session.begin() as session:
+        session.execute(text("SET LOCAL session_replication_role = replica"))  # The rows predate the triggers.
         for kind, model, table in tables:
             for id_, code in tryton.query(f"SELECT id, code FROM {table}"):
                 if code in {CUSTOMER, UNSALABLE_SKU, *SKUS}:
@@ -142,9 +144,10 @@ def place_first_order(customer: str, reference: str) -> None:
 
 
 def wait_for_deliveries(deployment: Deployment) -> None:
-    """Wait until every event is SENT or FAILED, including those that the workers emit."""
+    """Wait until every change is drained and every event is SENT or FAILED, including those that the workers emit."""
     sql = """SELECT FROM outbox_event_deliveries HAVING bool_and(status IN ('SENT', 'FAILED'))
-        AND NOT EXISTS (SELECT FROM outbox_events WHERE routed_at IS NULL)"""
+        AND NOT EXISTS (SELECT FROM outbox_events WHERE routed_at IS NULL)
+        AND NOT EXISTS (SELECT FROM outbox_sync_changes)"""
     deployment.wait_until(lambda: deployment.query(sql))
 
 
@@ -348,7 +351,7 @@ def test_application_alone_corrects_a_rejected_invoice(deployment: Deployment, t
 def test_edit_to_a_cancelled_order_arrives_when_it_is_reopened(
     deployment: Deployment, tryton: Tryton, shop: Shop
 ) -> None:
-    # Without a worker, events queue up as they do in an outage.
+    # Without a worker, changes queue up as they do in an outage.
     shop.place("A")
     shop.pay("A")
     shop.cancel("A")
