@@ -871,6 +871,9 @@ CREATE TABLE outbox_event_remote_ids (
   sync_state JSONB,
   PRIMARY KEY (entity_type, entity_id, destination)
 );
+-- A match finds the deleted row whose record it has found.
+CREATE INDEX outbox_event_remote_ids_deleted ON outbox_event_remote_ids ((sync_state ->> 'deleted_id'))
+  WHERE sync_state -> 'deleted_id' IS NOT NULL;
 CREATE INDEX outbox_event_remote_ids_links ON outbox_event_remote_ids USING gin ((sync_state -> 'links'))
   WHERE sync_state -> 'links' IS NOT NULL;
 -- A Sync finds the account of a deleted row by its key.

@@ -31,7 +31,10 @@ CREATE TABLE IF NOT EXISTS outbox_sync_changes (
 
 COMMENT = "The rows that triggers have reported to a Sync, until a worker has compared them"
 
-OWNED_INDEX = "(split_part(entity_id, chr(31), 2)) WHERE strpos(entity_id, chr(31)) > 0"
+REMOTE_ID_INDEXES = {
+    "outbox_event_remote_ids_owned": "(split_part(entity_id, chr(31), 2)) WHERE strpos(entity_id, chr(31)) > 0",
+    "outbox_event_remote_ids_deleted": "((sync_state ->> 'deleted_id')) WHERE sync_state -> 'deleted_id' IS NOT NULL",
+}
 
 # outbox_mail/events/capture_function.py explains these two statements.
 FUNCTION = """\
@@ -128,12 +131,13 @@ def upgrade() -> None:
     op.execute(FUNCTION)
     op.execute(SECURE_FUNCTION)
     add_index = run_path(str(Path(__file__).with_name("0021_index_lanes_and_waits.py")))["ADD_INDEX"]
-    table = "outbox_event_remote_ids"
-    op.execute(add_index.format(table=table, name=f"{table}_owned", definition=OWNED_INDEX))
+    for name, definition in REMOTE_ID_INDEXES.items():
+        op.execute(add_index.format(table="outbox_event_remote_ids", name=name, definition=definition))
 
 
 def downgrade() -> None:
     """Revert the migration. This drops the triggers of every Sync, and the changes that no worker has handled."""
-    op.drop_index("outbox_event_remote_ids_owned")
+    for name in REMOTE_ID_INDEXES:
+        op.drop_index(name)
     op.execute("DROP FUNCTION outbox_sync_capture() CASCADE")
     op.drop_table("outbox_sync_changes")

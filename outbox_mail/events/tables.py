@@ -270,6 +270,12 @@ outbox_event_remote_ids: Final = Table(
         text("split_part(entity_id, chr(31), 2)"),
         postgresql_where=text("strpos(entity_id, chr(31)) > 0"),
     ),
+    # A match must find the deleted row whose record it has found.
+    Index(
+        "outbox_event_remote_ids_deleted",
+        text("(sync_state ->> 'deleted_id')"),
+        postgresql_where=text("sync_state -> 'deleted_id' IS NOT NULL"),
+    ),
     comment="Each destination's own id for an entity. Retention never deletes these rows",
 )
 

@@ -64,6 +64,8 @@ _PREBUILT_INDEXES: Final = {
     "WHERE status <> 'FAILED' AND starts_with(type, 'sync.')": "0030",
     "outbox_event_remote_ids_owned_ahead ON outbox_event_remote_ids "
     "(split_part(entity_id, chr(31), 2)) WHERE strpos(entity_id, chr(31)) > 0": "0031",
+    "outbox_event_remote_ids_deleted_ahead ON outbox_event_remote_ids "
+    "((sync_state ->> 'deleted_id')) WHERE sync_state -> 'deleted_id' IS NOT NULL": "0031",
 }
 """The indexes that are built concurrently before migrating, so that building them does not block writes.
 

@@ -8,7 +8,7 @@ from outbox_mail.operations.migrate import migrate
 from tests.support.downgrades import downgrade
 from tests.support.event_worker import Connection
 
-INDEXES = {f"outbox_event_remote_ids_{name}": True for name in ("links", "synced", "records", "owned")}
+INDEXES = {f"outbox_event_remote_ids_{name}": True for name in ("links", "synced", "records", "owned", "deleted")}
 
 
 def read_validity(connection: Connection) -> dict[str, bool]:
