@@ -6,6 +6,7 @@ from typing import Any, Final, NamedTuple
 from psycopg import Connection
 
 from outbox_mail.constants import MAX_COUNTED_ROWS
+from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_parameters
 
 LATE_SECONDS: Final = 300
 """The age at which an ordinary change is late. Workers take about a second."""
@@ -33,6 +34,9 @@ class CaptureProblem(NamedTuple):
 
 # Roles keep their old privileges between the migration and `migrate --roles`.
 _CAN_READ_SQL: Final = "SELECT WHERE has_column_privilege(to_regclass('outbox_sync_changes'), 'created_at', 'SELECT')"
+
+# The table is usually empty, so the planner expects few rows, and would sort millions to find the first ones.
+_SETTINGS: Final = INDEX_SCAN_SETTINGS | {"enable_bitmapscan": "off"}
 
 _NEXT_DESTINATION_SQL: Final = """
     SELECT destination FROM outbox_sync_changes WHERE destination > %s ORDER BY destination LIMIT 1"""
@@ -62,8 +66,11 @@ def find_capture_problems(connection: Connection[Any]) -> list[CaptureProblem]:
     if connection.execute(_CAN_READ_SQL).fetchone() is None:
         return []
     problems, destination = [], ""
-    while found := connection.execute(_NEXT_DESTINATION_SQL, [destination]).fetchone():
-        (destination,) = found
-        for cause, number, age_seconds in connection.execute(_PROBLEMS_SQL, {"destination": destination}).fetchall():
-            problems.append(CaptureProblem(destination, CaptureCause(cause), number, age_seconds))
+    # The rollback keeps the settings from the caller's transaction.
+    with connection.transaction(force_rollback=True):
+        set_transaction_parameters(connection, _SETTINGS)
+        while found := connection.execute(_NEXT_DESTINATION_SQL, [destination]).fetchone():
+            (destination,) = found
+            for cause, number, age in connection.execute(_PROBLEMS_SQL, {"destination": destination}).fetchall():
+                problems.append(CaptureProblem(destination, CaptureCause(cause), number, age))
     return problems

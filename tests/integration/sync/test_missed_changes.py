@@ -5,6 +5,8 @@ from contextlib import nullcontext
 import psycopg
 import pytest
 
+from outbox_mail.constants import MAX_COUNTED_ROWS
+from outbox_mail.events import capture_problems
 from outbox_mail.events.outbox import EVENTS
 from outbox_mail.operations.doctor import Severity
 from outbox_mail.operations.doctor.destination_status import check_destination_status, check_sync_triggers
@@ -73,6 +75,22 @@ def test_bulk_statement_has_an_hour(shop: LocalShop) -> None:
     age_changes(shop, 61)
 
     assert read_gauge(shop) == {("erp", "backlog"): 1001}
+
+
+def test_counting_stops_although_the_statistics_say_that_the_table_is_empty(shop: LocalShop, monkeypatch) -> None:
+    sql = capture_problems._PROBLEMS_SQL.replace(str(MAX_COUNTED_ROWS + 1), "10")
+    monkeypatch.setattr(capture_problems, "_PROBLEMS_SQL", sql)
+    shop.deploy()
+    shop.connection.execute("VACUUM ANALYZE outbox_sync_changes")
+    shop.connection.execute("INSERT INTO shop_customer (id) SELECT generate_series(1, 20000)")
+    rows_read = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_all_tables WHERE relname = 'outbox_sync_changes'"
+
+    with shop.connection.transaction():
+        [(before,)] = shop.connection.execute(rows_read)
+        assert capture_problems.find_capture_problems(shop.connection) == []
+        [(after,)] = shop.connection.execute(rows_read)
+
+    assert 10 <= after - before < 100
 
 
 def test_write_without_the_account_setting_is_reported_until_catch_up(shop: LocalShop) -> None:
