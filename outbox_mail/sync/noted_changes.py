@@ -11,6 +11,8 @@ from outbox_mail.sync.state import Origin, RecordState, Request, SyncState
 
 def apply_notes(state: SyncState, emitted: Sequence[EmittedNote]) -> SyncState:
     """Return the state after the notes that it has not seen. They must be in order."""
+    if not emitted:
+        return state
     dismissed = [each.sequence for each in emitted if each.is_dismissed]
     # An operator who sets an id and gives up an event has entered that event's changes by hand.
     if dismissed and state.record.id and not state.record.has_baseline:

@@ -1,5 +1,6 @@
 """What the application tells a sync and asks it about one row, in the application's own transaction."""
 
+from dataclasses import replace
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -8,7 +9,7 @@ from outbox_mail.events.remote_ids import DELETED, MAX_REMOTE_ID_LENGTH
 from outbox_mail.outbox.own_names import validate_account
 from outbox_mail.outbox.write.current_account import NO_ACCOUNT
 from outbox_mail.sync import changes
-from outbox_mail.sync.changes import PendingChange
+from outbox_mail.sync.changes import ChangeType, PendingChange
 from outbox_mail.sync.emission import SyncEvent, build_event, emit_events
 from outbox_mail.sync.kinds import Kind
 from outbox_mail.sync.noted_changes import apply_notes, lacks_baseline
@@ -54,8 +55,15 @@ class RowCalls:
         after = self._load(handle, kind, key.reference)
         if after is None:
             emit_events(self._source, handle, [build_event(self._source, Row(key), Reason.DELETION_RECEIVED)])
-        elif not self._was_changed_by_others(store, before) and (names := _list_received_names(before, after)):
-            emit_events(self._source, handle, [build_event(self._source, after, Reason.RECEIVED, names)])
+            return
+        names = _list_received_names(before, after)
+        if self._may_have_other_children(store, before):
+            names = [name for name in names if not isinstance(after.fields[name], list | dict)]
+        if names:
+            event = build_event(self._source, after, Reason.RECEIVED, names)
+            if before.pending:  # The drain would skip these changes as reported if it found the row's fingerprint.
+                event = event._replace(note=replace(event.note, fingerprint=None))
+            emit_events(self._source, handle, [event])
 
     def link(self, handle: Any, kind: Kind, row_id: Any, remote_id: Any) -> None:
         """Store that a row is in step with a record."""
@@ -113,10 +121,11 @@ class RowCalls:
         types = {each.type for each in self._read_pending(store, row.key)}
         return apply_changes(_read_state(store, row.key), row, types)
 
-    def _was_changed_by_others(self, store: Store, before: RowBefore) -> bool:
-        """Return whether another transaction has changed one of the row's children, which the lock does not cover."""
+    def _may_have_other_children(self, store: Store, before: RowBefore) -> bool:
+        """Return whether another transaction may have changed a child, which the row's lock does not cover."""
         key, known_ids = before.row.key, {each.id for each in before.pending}
-        if any(each.id not in known_ids and not each.is_of_this_transaction for each in self._read_pending(store, key)):
+        new = [each for each in self._read_pending(store, key) if each.id not in known_ids]
+        if any(each.type == ChangeType.TOUCHED and not each.is_of_this_transaction for each in new):
             return True
         notes = store.read_notes({key: before.state.notes.sequence + 1})[key]
         return any(each.note.fingerprint not in {None, before.row.fingerprint} for each in notes)

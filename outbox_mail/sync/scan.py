@@ -115,7 +115,9 @@ class Scan:
                 if not is_dead_letter(status):
                     states[key] = give_up(state, row)
             else:
-                states[key] = state
                 selection.rows.append(row)
+                # If the event is never emitted, the drain must still find a deletion unreported.
+                if row.exists:
+                    states[key] = state
         store.save(states)
         return selection

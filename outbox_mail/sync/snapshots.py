@@ -23,7 +23,7 @@ class Snapshot(NamedTuple):
 
 def lock_snapshots(source: Source, store: Store, keys: Collection[Key]) -> dict[Key, Snapshot]:
     """Lock the rows' entries, and return snapshots whose states also reflect the changes that await the drain."""
-    return add_pending_changes(source, store, lock_noted_rows(source, store, keys))
+    return add_pending_changes(source, store, read_noted_rows(source, store, store.lock(keys, create=True)))
 
 
 def add_pending_changes(source: Source, store: Store, snapshots: Mapping[Key, Snapshot]) -> dict[Key, Snapshot]:
@@ -37,13 +37,12 @@ def add_pending_changes(source: Source, store: Store, snapshots: Mapping[Key, Sn
     }
 
 
-def lock_noted_rows(source: Source, store: Store, keys: Collection[Key]) -> dict[Key, Snapshot]:
-    """Lock the rows' entries, and return their snapshots. Leave out a row that got a note while it was being read.
+def read_noted_rows(source: Source, store: Store, entries: Mapping[Key, Entry]) -> dict[Key, Snapshot]:
+    """Return the snapshots of locked entries. Leave out a row that got a note while it was being read.
 
     The rows themselves are not locked, because a worker must not wait for the application. A received change and its
     note are committed together, so reading the notes before and after the row shows whether the two belong together.
     """
-    entries = store.lock(keys, create=True)
     notes = store.read_notes({key: entry.state.notes.sequence for key, entry in entries.items()})
     states = {key: apply_notes(entry.state, notes[key]) for key, entry in entries.items()}
     rows = source.load_keys(store.handle, entries)

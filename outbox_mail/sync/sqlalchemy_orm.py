@@ -1,5 +1,6 @@
 """Reads SQLAlchemy models for a sync."""
 
+import operator
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -10,7 +11,7 @@ from uuid import UUID
 
 from sqlalchemy import Column, Connection, Engine, TypeDecorator, event, inspect, select, update
 from sqlalchemy.orm import Mapper, Session, scoped_session, selectinload, sessionmaker
-from sqlalchemy.orm.attributes import set_committed_value
+from sqlalchemy.orm.attributes import instance_state, set_committed_value
 from sqlalchemy.sql import visitors
 
 from outbox_mail.errors import InvalidRequestError
@@ -89,8 +90,7 @@ class SqlAlchemyOrm:
             with _open_unfiltered_session(connection) as session:
                 page = query.where(key.in_(ordered_ids[start : start + _IDS_PER_QUERY]))
                 instances = session.scalars(page).unique().all()
-                for instance in instances:
-                    _sort_children(kind, instance)
+                _sort_children(kind, instances)
                 rows += _map_in_savepoint(
                     connection, [(str(getattr(each, key.key)), each) for each in instances], mapper
                 )
@@ -192,16 +192,21 @@ def _find_key_type(field: str, column_type: Any) -> type:
     raise InvalidRequestError(field, "its primary key is not an integer, a string or a UUID", "Sync another model")
 
 
-def _sort_children(kind: Kind, instance: Any) -> None:
+def _sort_children(kind: Kind, instances: Sequence[Any]) -> None:
     """Sort the children that ``order_by`` leaves tied by their keys, or a new order would count as a change."""
     for name in kind.children:
-        children = getattr(instance, name)
-        if not isinstance(children, list) or len(children) <= 1:
-            continue
-        if (attributes := _list_order_attributes(inspect(kind.model).relationships[name])) is not None:
-            ties = groupby(children, key=lambda child: [getattr(child, each) for each in attributes])
-            ordered = [child for _, tie in ties for child in sorted(tie, key=lambda each: inspect(each).identity)]
-            set_committed_value(instance, name, ordered)
+        attributes = _list_order_attributes(inspect(kind.model).relationships[name])
+        for instance in instances:
+            children = getattr(instance, name)
+            if attributes is not None and isinstance(children, list) and len(children) > 1:
+                ties = groupby(children, key=lambda child: [getattr(child, each) for each in attributes])
+                ordered = [child for _, tie in ties for child in sorted(tie, key=_get_identity)]
+                if any(map(operator.is_not, ordered, children, strict=True)):
+                    set_committed_value(instance, name, ordered)
+
+
+def _get_identity(instance: Any) -> Any:
+    return instance_state(instance).identity
 
 
 @cache

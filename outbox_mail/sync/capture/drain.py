@@ -23,7 +23,10 @@ from outbox_mail.sync.transaction_settings import CONFLICT_SQLSTATES, override_s
 _log: Final = logging.getLogger("outbox_mail.sync")
 
 _PAGE_SIZE: Final = 500
-_CONFLICT_DELAY_SECONDS: Final = 0.5
+_HALVING_SECONDS: Final = 0.25
+_UNTRIED_DELAY_SECONDS: Final = 0.5
+"""Shorter than the other delays, so that the values which have failed do not come first again."""
+_CONFLICT_DELAY_SECONDS: Final = 1
 _FAILURE_DELAY_SECONDS: Final = 10
 # The timeout is below deadlock_timeout, so the drain gives way before PostgreSQL would abort the application.
 _SETTINGS: Final = {"lock_timeout": "20ms", "enable_seqscan": "off", "jit": "off"}
@@ -64,21 +67,28 @@ class Drain:
         return len(due)
 
     def _drain_or_postpone(self, group: ChangeGroup, values: Sequence[str]) -> None:
-        try:
-            self._drain(group, values)
-        except _BusyError:
-            raise
-        except Exception as error:
-            if not isinstance(error, RowChangedError) and find_sqlstate(error) not in CONFLICT_SQLSTATES:
-                if self._raises:
+        """Halve what fails until one value is left. Other groups must not wait for that if all of them fail."""
+        parts, give_up_at, has_logged = [values], time.monotonic() + _HALVING_SECONDS, False
+        while parts:
+            part = parts.pop()
+            try:
+                self._drain(group, part)
+            except _BusyError:
+                raise
+            except Exception as error:
+                is_conflict = isinstance(error, RowChangedError) or find_sqlstate(error) in CONFLICT_SQLSTATES
+                if self._raises and not is_conflict:
                     raise
-                self._log_failure(group, error)
-                self._postpone(group, values, _FAILURE_DELAY_SECONDS)
-            elif middle := len(values) // 2:
-                self._drain_or_postpone(group, values[:middle])
-                self._drain_or_postpone(group, values[middle:])
-            else:
-                self._postpone(group, values, _CONFLICT_DELAY_SECONDS)
+                if middle := len(part) // 2:
+                    parts += [part[middle:], part[:middle]]
+                    continue
+                if not (is_conflict or has_logged):
+                    self._log_failure(group, error)
+                    has_logged = True
+                self._postpone(group, part, _CONFLICT_DELAY_SECONDS if is_conflict else _FAILURE_DELAY_SECONDS)
+                if parts and time.monotonic() > give_up_at:
+                    self._postpone(group, [value for each in parts for value in each], _UNTRIED_DELAY_SECONDS)
+                    return
 
     def _drain(self, group: ChangeGroup, values: Sequence[str]) -> None:
         source = self._source

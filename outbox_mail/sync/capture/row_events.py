@@ -4,19 +4,21 @@ A worker reads the current row, which may be newer than any event. A row is ther
 entry with what the sync last saw of it, and not with its last event.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from outbox_mail.constants import Priority
+from outbox_mail.outbox.db.application_database import find_sqlstate, is_database_unavailable
 from outbox_mail.sync import changes
 from outbox_mail.sync.changes import Change, ChangeGroup, ChangeType
 from outbox_mail.sync.emission import SyncEvent, build_event, emit_events, is_valid_entity, log_invalid_key
 from outbox_mail.sync.kinds import Kind
-from outbox_mail.sync.noted_changes import is_behind, lacks_baseline
+from outbox_mail.sync.noted_changes import assume_baseline, is_behind, lacks_baseline
 from outbox_mail.sync.notes import Reason
-from outbox_mail.sync.rows import Key
-from outbox_mail.sync.snapshots import Snapshot, apply_changes, lock_noted_rows
+from outbox_mail.sync.rows import Key, Row
+from outbox_mail.sync.snapshots import Snapshot, apply_changes, read_noted_rows
 from outbox_mail.sync.source import Source
-from outbox_mail.sync.store import Store
+from outbox_mail.sync.store import Entry, Store
+from outbox_mail.sync.transaction_settings import CONFLICT_SQLSTATES
 
 
 class RowChangedError(Exception):
@@ -28,10 +30,10 @@ def emit_for_changes(source: Source, store: Store, group: ChangeGroup, taken: Se
     kind, account = source.kinds[group.kind], group.account or None
     references = [(source.find_reference(kind, each.value), each) for each in taken]
     by_reference = {reference: each for reference, each in references if reference is not None}
-    snapshots = _lock(source, store, _list_known(source, store, kind, by_reference, account))
+    snapshots = _read(source, store, store.lock(_list_keys(source, store, kind, by_reference, account)))
     found = {key.reference for key, each in snapshots.items() if each.row.key == key}
     unknown = {reference: each for reference, each in by_reference.items() if reference not in found}
-    snapshots |= _lock(source, store, _list_new(source, store, kind, unknown, account))
+    snapshots |= _read(source, store, store.lock(_list_new(source, store, kind, unknown, account), create=True))
 
     # The deletion of a row that is missing may have been committed after its other changes were taken.
     missing = {key: group.account for key, each in snapshots.items() if not each.row.exists}
@@ -45,24 +47,30 @@ def emit_for_changes(source: Source, store: Store, group: ChangeGroup, taken: Se
         if event := _choose_event(source, snapshot, change.types):
             events[Priority.BULK if change.is_bulk else None].append(event._replace(occurred_at=change.created_at))
         elif lacks_baseline(snapshot.state) and not _has_waiting_event(snapshot):
-            baselines[key] = apply_changes(snapshot.state, snapshot.row, change.types)
+            baselines[key] = assume_baseline(snapshot.state, snapshot.row)
     store.save(baselines)
     for priority, of_priority in events.items():
         emit_events(source, store.handle, of_priority, priority)
 
 
-def _lock(source: Source, store: Store, keys: Collection[Key]) -> dict[Key, Snapshot]:
-    snapshots = lock_noted_rows(source, store, keys)
-    if len(snapshots) < len(keys):
+def _read(source: Source, store: Store, entries: Mapping[Key, Entry]) -> dict[Key, Snapshot]:
+    snapshots = read_noted_rows(source, store, entries)
+    if len(snapshots) < len(entries):
         raise RowChangedError
+    _raise_database_errors(each.row for each in snapshots.values())
     return snapshots
 
 
-def _list_known(
-    source: Source, store: Store, kind: Kind, references: Collection[str], account: str | None
-) -> list[Key]:
-    """Return the rows that have an entry. A deleted row cannot be asked for its account, but its entry names it."""
-    keys = store.list_known([Key(kind.name, each, account) for each in references])
+def _raise_database_errors(rows: Iterable[Row]) -> None:
+    """Raise the error of a mapping that met a lock or an outage, which says nothing about the row."""
+    for row in rows:
+        if row.error and (find_sqlstate(row.error) in CONFLICT_SQLSTATES or is_database_unavailable(row.error)):
+            raise row.error
+
+
+def _list_keys(source: Source, store: Store, kind: Kind, references: Collection[str], account: str | None) -> list[Key]:
+    """Return the keys that the rows may have. A deleted row cannot be asked for its account, but its entry names it."""
+    keys = [Key(kind.name, each, account) for each in references]
     if callable(kind.account) and not source.account_context:
         keys += store.list_owned(kind.name, references)
     return keys
@@ -73,6 +81,7 @@ def _list_new(
 ) -> list[Key]:
     """Return the rows that need an entry, because they are wanted, or were saved and cannot be found."""
     rows = source.load(store.handle, kind, unknown, account)
+    _raise_database_errors(rows.values())
     # A row may have an entry under the account that its function names.
     keys = {*store.list_known([row.key for row in rows.values()]), *(row.key for row in rows.values() if row.is_wanted)}
     hidden = {

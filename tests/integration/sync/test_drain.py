@@ -1,13 +1,15 @@
 """The drain turns recorded changes into events, however far behind the application and the workers it is."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import psycopg
 import pytest
-from sqlalchemy import text
+from sqlalchemy import Column, Enum, Integer, Text, text
+from sqlalchemy.orm import declarative_base, object_session
 
 from outbox_mail import Priority
-from outbox_mail.sync import changes
+from outbox_mail.sync import changes, scan
 from outbox_mail.sync.capture import drain
 from outbox_mail.sync.capture.drain import Drain
 from outbox_mail.sync.store import Store
@@ -253,3 +255,100 @@ def test_receiving_writes_nothing_to_a_record_that_was_never_compared(shop: Loca
 
     assert shop.deliver() == []
     assert shop.erp.list_writes() == []
+
+
+def test_receiving_does_not_hide_an_undrained_change_to_a_record_that_was_never_compared(shop: LocalShop) -> None:
+    shop.connection.execute("INSERT INTO shop_customer (id, name) VALUES (7, 'Ada')")
+    shop.deploy()
+    shop.drains_at_commit = False
+    store_earlier_id(shop, shop.erp.add("customers", reference="7", name="Ada", phone="1"))
+    shop.save("customer", 7, name="Grace")
+
+    shop.receive("customer", 7, phone="1")
+
+    assert catch_up_with_changes(shop) == []
+    assert shop.erp.list_updates() == [{"name": "Grace"}]
+
+
+def test_received_change_is_not_sent_back_despite_a_commit_or_a_touched_line_in_the_block(shop: LocalShop) -> None:
+    deploy_without_drain(shop)
+
+    with shop.sessions() as session:
+        with shop.sync.receiving(session, "order", 42):
+            session.get(Order, 42).status = "confirmed"
+            shop.connection.execute("UPDATE shop_line SET quantity = quantity")
+            session.commit()
+        session.commit()
+    shop.edit_record("order", 42, status="shipped")
+
+    assert catch_up_with_changes(shop) == []
+    assert shop.erp.list_updates() == []
+
+
+def test_unmapped_update_overwrites_no_record_that_was_entered_by_hand(shop: LocalShop) -> None:
+    shop.deploy()
+    remote_id = shop.erp.add("customers", reference="7", name="The clerk's", phone="1")
+    shop.save("customer", 7, name="Ada")
+    assert shop.deliver() == ["customer sync_record_not_ours"]
+    shop.set_id("customer", 7, remote_id)
+    shop.decide("skip", "customer", 7)
+
+    shop.save("customer", 7, login_count=1)
+    shop.save("customer", 7, phone="2")
+    shop.deliver()
+
+    assert shop.erp.list_updates() == [{"phone": "2"}]
+
+
+def test_row_that_the_orm_cannot_load_holds_up_no_other(shop: LocalShop) -> None:
+    class Townsman(declarative_base()):
+        __tablename__ = "shop_customer"
+        id = Column(Integer, primary_key=True)
+        name, phone = Column(Text), Column(Text)
+        town = Column(Enum("York", native_enum=False))
+
+    shop.deploy(replace(KINDS["customer"], model=Townsman))
+    shop.connection.execute("""INSERT INTO shop_customer (id, town)
+        SELECT n, CASE n WHEN 4 THEN 'Hull' ELSE 'York' END FROM generate_series(1, 4) n""")
+
+    Drain(shop.sync.source).run()
+
+    assert [shop.count_events("customer", id_) for id_ in range(1, 5)] == [1, 1, 1, 0]
+    assert count_changes(shop) == 1
+
+
+def test_table_that_a_migration_has_locked_delays_only_its_readers(shop: LocalShop, monkeypatch) -> None:
+    def read_tenant(order: Order) -> str:
+        return object_session(order).get(Customer, order.customer_id).tenant
+
+    shop.connection.execute("INSERT INTO shop_customer (id, tenant) VALUES (7, 'oak')")
+    shop.deploy(replace(KINDS["order"], account=read_tenant))
+    shop.connection.execute(
+        "INSERT INTO shop_order SELECT generate_series(1, 64), 7; INSERT INTO shop_product VALUES (1)"
+    )
+    takes = Mock(wraps=changes.take)
+    monkeypatch.setattr(changes, "take", takes)
+
+    with psycopg.connect(shop.database_url) as migration:
+        migration.execute("LOCK shop_customer")
+        Drain(shop.sync.source).run(0)
+
+    assert takes.call_count < 32
+    assert shop.connection.execute("SELECT entity_type FROM outbox_events").fetchall() == [("product",)]
+    assert count_changes(shop) == 64
+
+
+def test_interrupted_catch_up_loses_no_undrained_deletion(shop: LocalShop, monkeypatch) -> None:
+    def stop_at_first_event(_source, events, _priority) -> int:
+        if events:
+            raise SystemExit
+        return 0
+
+    deploy_without_drain(shop)
+    shop.delete("order", 42)
+    monkeypatch.setattr(scan, "emit_in_groups", stop_at_first_event)
+    with pytest.raises(SystemExit):
+        shop.sync.catch_up()
+
+    assert catch_up_with_changes(shop) == []
+    assert shop.erp.tables["orders"] == {}
