@@ -86,6 +86,13 @@ def test_each_field_holds_the_value_of_whoever_changed_it_last(
     assert shop.deployment.query("SELECT action FROM outbox_journal WHERE done_by <> 'system'") == []
 
 
+class DeployedOwnershipHistory(OwnershipHistory):
+    def _add_customers(self) -> None:
+        """Wait for the drain. An earlier edit would count as part of the insertion, which a match does not write."""
+        super()._add_customers()
+        self._shop.deployment.wait_until(self._shop.is_drained)
+
+
 @pytest.mark.release
 @pytest.mark.parametrize("seed", range(8))
 def test_merges_deletions_and_strangers_never_cause_a_second_record_or_a_wrong_write(
@@ -105,7 +112,7 @@ def test_merges_deletions_and_strangers_never_cause_a_second_record_or_a_wrong_w
             SELECT id FROM outbox_event_deliveries WHERE status = 'PENDING' FOR UPDATE SKIP LOCKED)""")
         time.sleep(0.3)
 
-    history = OwnershipHistory(shop, seed, hurry, matches=True, is_concurrent=True)
+    history = DeployedOwnershipHistory(shop, seed, hurry, matches=True, is_concurrent=True)
     shop.start()
 
     for _ in range(4):
