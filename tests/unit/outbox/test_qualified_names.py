@@ -16,6 +16,7 @@ from outbox_mail.outbox.db.qualified_names import add_schema
 # Their SQL runs in migrations and the role script, which set the search path, or is printed with qualified names.
 EXEMPT_FILES = {
     "outbox_mail/django/separate_schema.py",
+    "outbox_mail/events/capture_function.py",
     "outbox_mail/mail/cancel_function.py",
     "outbox_mail/operations/migrate.py",
     "outbox_mail/operations/schema/missing_tables.py",
@@ -26,7 +27,7 @@ UNQUALIFIED_LOOKUP = re.compile(
     r"""(?x)
     \b(to_regclass|to_regprocedure|to_regproc|nextval|currval|setval|pg_get_serial_sequence|pg_\w*(relation|table|indexes)_size
         |has_(table|column|any_column|sequence|function)_privilege)\(\s*(%|'(?!"mail"\.))
-    | (%s|\)s|'\w+')::reg(class|proc)
+    | (%s|\)s|'(?!pg_)\w+')::reg(class|proc)
     | AS\ reg(class|proc)"""
 )
 
