@@ -110,7 +110,8 @@ class CaptureHistory:
                     if random.random() < 0.05:
                         self._drain()
             moments = [self._drain, self._deliver_without_drain, self._deliver_and_compare, lambda: None]
-            random.choices(moments, [3, 2, 1, 3])[0]()
+            # A later write would hide a missed change, so comparisons are frequent.
+            random.choices(moments, [2, 2, 5, 1])[0]()
         self._deliver_and_compare()
         for account in self._accounts:
             assert self._sync.catch_up(account=account).emitted == 0
