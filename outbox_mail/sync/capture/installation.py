@@ -92,6 +92,8 @@ def restore_triggers(source: Source, change_type: ChangeType = ChangeType.COMPAR
         except ConfigurationError as error:
             errors[str(table)] = error
             _log.error("sync_triggers_missing", extra={"destination": source.destination, "reason": str(error)})
+        else:
+            _log.warning("sync_triggers_created", extra={"destination": source.destination, "table": str(table)})
     with source.orm.begin() as handle:
         Store(handle, source.destination).execute(_REPORT_UNWATCHED_SQL, tables=encode_array(list(errors)))
     return list(errors.values())

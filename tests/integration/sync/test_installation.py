@@ -90,7 +90,7 @@ def test_first_installation_loads_nothing(shop: LocalShop) -> None:
 @pytest.mark.parametrize(
     "sabotage", ["ALTER TABLE {0} DISABLE TRIGGER USER", "ALTER TABLE {0} ENABLE REPLICA TRIGGER {1}"]
 )
-def test_rows_that_changed_without_their_triggers_are_compared(shop: LocalShop, sabotage: str) -> None:
+def test_rows_that_changed_without_their_triggers_are_compared(shop: LocalShop, sabotage: str, caplog) -> None:
     shop.deploy_with_first_order()
     sql = "SELECT tgname FROM pg_trigger WHERE tgrelid = 'shop_line'::regclass AND tgname LIKE 'outbox_sync%update'"
     shop.connection.execute(sabotage.format("shop_line", shop.connection.execute(sql).fetchone()[0]))
@@ -99,6 +99,7 @@ def test_rows_that_changed_without_their_triggers_are_compared(shop: LocalShop, 
 
     assert restore_triggers(shop.sync.source) == []
 
+    assert [each.table for each in caplog.records if each.message == "sync_triggers_created"] == ["public.shop_line"]
     assert shop.deliver() == []
     assert [line["quantity"] for line in shop.get_record("order", 42)["lines"]] == [9]
     assert restore_triggers(shop.sync.source) == list_changes(shop.connection) == []
