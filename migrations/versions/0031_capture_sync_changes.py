@@ -120,6 +120,32 @@ BEGIN
     END LOOP;
 END $$"""
 
+# The roles cannot wait for the role script, because erasure and retention read the table as soon as it exists. Each
+# role is recognised by a privilege that it already has: the application's, the relay's, and those that delete events.
+EXTEND_PRIVILEGES = """\
+DO $$
+DECLARE
+    command text;
+BEGIN
+    FOR command IN
+        SELECT 'GRANT ' || wanted.privileges || ' TO ' || grantee::regrole::text
+        FROM (VALUES
+            ('outbox_event_remote_ids', 'sync_state', 'SELECT, INSERT, UPDATE, DELETE ON outbox_sync_changes'),
+            ('outbox_event_remote_ids', 'sync_state', 'EXECUTE ON FUNCTION outbox_sync_capture()'),
+            ('outbox_events', 'routed_at',
+                'SELECT (created_at, due_at, is_bulk, destination, kind, account, path, type) ON outbox_sync_changes'),
+            ('outbox_event_deliveries', 'destination', 'UPDATE (destination) ON outbox_sync_changes')
+        ) AS wanted (table_name, column_name, privileges)
+        JOIN pg_attribute ON attrelid = to_regclass(table_name) AND attname = column_name, aclexplode(attacl)
+        WHERE privilege_type = 'UPDATE' AND grantee <> 0
+        UNION ALL SELECT 'GRANT SELECT, DELETE ON outbox_sync_changes TO ' || grantee::regrole::text
+        FROM pg_class, aclexplode(relacl)
+        WHERE oid = to_regclass('outbox_events') AND privilege_type = 'DELETE' AND grantee NOT IN (0, relowner)
+    LOOP
+        EXECUTE command;
+    END LOOP;
+END $$"""
+
 
 def upgrade() -> None:
     """Apply the migration. No table is rewritten, and the processes and roles of revision 0023 keep running."""
@@ -130,6 +156,7 @@ def upgrade() -> None:
     op.execute(f"COMMENT ON TABLE outbox_sync_changes IS '{COMMENT}'")
     op.execute(FUNCTION)
     op.execute(SECURE_FUNCTION)
+    op.execute(EXTEND_PRIVILEGES)
     add_index = run_path(str(Path(__file__).with_name("0021_index_lanes_and_waits.py")))["ADD_INDEX"]
     for name, definition in REMOTE_ID_INDEXES.items():
         op.execute(add_index.format(table="outbox_event_remote_ids", name=name, definition=definition))
