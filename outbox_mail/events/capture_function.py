@@ -21,7 +21,7 @@ inserted by a static statement, and the usual key column, ``id``, is also read b
 
 from typing import Any, Final
 
-from sqlalchemy import DDL, Connection, Table, event
+lazy from sqlalchemy import DDL, Connection, Table, event
 
 CAPTURE_FUNCTION: Final = "outbox_sync_capture"
 

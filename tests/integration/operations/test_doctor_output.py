@@ -46,6 +46,7 @@ def test_skipped_checks_keep_their_released_names(database_url: str, monkeypatch
             "routes",
             "sequences",
             "shared broker",
+            "sync triggers",
             "table names",
             "templates in use",
             "urgent email",

@@ -139,7 +139,8 @@ def test_changes_beyond_a_transactions_first_thousand_take_turns_with_a_new_orde
     assert dict(shop.connection.execute(sql).fetchall()) == {Priority.NORMAL: 1000, Priority.BULK: 1500}
 
 
-def test_row_that_the_application_has_locked_holds_up_no_other(shop: LocalShop) -> None:
+def test_row_that_the_application_has_locked_holds_up_no_other(shop: LocalShop, monkeypatch) -> None:
+    monkeypatch.setattr(drain, "_HALVING_SECONDS", 60)
     deploy_without_drain(shop)
     shop.save_all("customer", {id_: {"name": "Ada"} for id_ in range(5, 10)})
 
