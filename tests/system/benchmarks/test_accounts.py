@@ -8,6 +8,8 @@ import pytest
 from benchmarks import accounts
 from outbox_mail.testing.waiting import wait_until
 
+pytestmark = pytest.mark.release
+
 
 @pytest.mark.parametrize("channel", ["email", "events"])
 @pytest.mark.release

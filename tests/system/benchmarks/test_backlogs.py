@@ -10,6 +10,8 @@ import pytest
 from benchmarks import backlogs
 from benchmarks.backlogs_deployment import Deployment
 
+pytestmark = pytest.mark.release
+
 
 def test_probe_arrives_while_the_backlog_waits(capsys: pytest.CaptureFixture[str]) -> None:
     size = ["--rows=20", "--probes=1", "--timeout=90"]

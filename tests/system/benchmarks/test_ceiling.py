@@ -7,6 +7,8 @@ import pytest
 
 from benchmarks import ceiling
 
+pytestmark = pytest.mark.release
+
 SERIALIZE_CLAIMS = """
     CREATE TABLE counter AS SELECT 0 AS claims;
     CREATE FUNCTION count_claim() RETURNS trigger LANGUAGE plpgsql AS $$

@@ -1,8 +1,12 @@
 """The peers that use our composer and SMTP client deliver their emails."""
 
+import pytest
+
 from benchmarks import contenders, deployments, service
 from benchmarks.infrastructure import start_testbed
 from outbox_mail.testing.waiting import wait_until
+
+pytestmark = pytest.mark.release
 
 
 def test_processes_of_the_bare_loop_share_the_emails() -> None:

@@ -3,9 +3,12 @@
 from contextlib import ExitStack
 
 import psycopg
+import pytest
 
 from benchmarks import contenders, snapshot
 from benchmarks.infrastructure import start_testbed
+
+pytestmark = pytest.mark.release
 
 
 def test_dead_rows_outlive_vacuum() -> None:

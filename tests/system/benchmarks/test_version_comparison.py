@@ -14,6 +14,8 @@ from benchmarks.interleaved_runner import race, runner
 from benchmarks.version_comparison import Version, Workload, export_commit
 from tests.support.releases import PREVIOUS_VERSION, RELEASES
 
+pytestmark = pytest.mark.release
+
 RELEASE = RELEASES[PREVIOUS_VERSION]
 
 

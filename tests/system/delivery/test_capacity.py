@@ -21,6 +21,8 @@ from outbox_mail.testing.sink import Fault, FaultAction, SmtpStep
 from tests.support.deployment import Deployment
 from tests.support.event_receiver import Receiver
 
+pytestmark = pytest.mark.release
+
 SDK = {"call": "tests.support.sdk_functions:send"}
 WAITING = 1000
 """Under ``run``, a relay that rested after each poll would need a minute to get past this many messages."""
