@@ -11,11 +11,17 @@ PACKAGE = "tests.support.django_sync"
 @pytest.mark.parametrize(
     ("project", "labels"),
     [
-        pytest.param("plain", ["model_cases", "store_cases", "history_cases.FirstSeed"], id="plain"),
-        pytest.param("tenants", ["tenant_cases", "history_cases.FirstSeed"], id="tenants"),
+        pytest.param("plain", ["model_cases", "store_cases"], id="plain"),
+        pytest.param("plain", ["history_cases.FirstSeed"], id="plain-history"),
+        pytest.param("tenants", ["tenant_cases"], id="tenants"),
         pytest.param("sqlite", ["sqlite_cases"], id="sqlite"),
         pytest.param("plain", ["history_cases.FurtherSeeds"], id="plain-seeds", marks=pytest.mark.release),
-        pytest.param("tenants", ["history_cases.FurtherSeeds"], id="tenants-seeds", marks=pytest.mark.release),
+        pytest.param(
+            "tenants",
+            ["history_cases.FirstSeed", "history_cases.FurtherSeeds"],
+            id="tenants-seeds",
+            marks=pytest.mark.release,
+        ),
     ],
 )
 def test_django_cases(database_url, root, tmp_path, project, labels):
