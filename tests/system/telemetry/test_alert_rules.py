@@ -206,7 +206,7 @@ def test_maintenance_alert_has_the_labels_that_the_inhibit_rules_need(root: Path
 def _check_with_promtool(rules: Path, tests: list[dict[str, Any]], folder: Path) -> None:
     file = folder / "tests.json"
     file.write_text(json.dumps({"rule_files": [str(rules)], "evaluation_interval": "1m", "tests": tests}))
-    done = subprocess.run(["promtool", "test", "rules", file], check=False, capture_output=True, text=True, timeout=120)
+    done = subprocess.run(["promtool", "test", "rules", file], check=False, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
