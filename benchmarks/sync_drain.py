@@ -50,6 +50,7 @@ def measure(testbed: Testbed, connection: Connection, api: LimitedApi, rows: int
             place_order()
             time.sleep(_ORDER_INTERVAL_SECONDS)
         drain_seconds, peak_bytes = time.monotonic() - committed_at, peak_rss_bytes(worker.pid)
+        # An order that has not arrived by then has missed the goal, and counts as an infinite wait.
         time.sleep(2 * _ORDER_INTERVAL_SECONDS)
     [(events,)] = connection.execute("SELECT count(*) FROM outbox_event_entities WHERE entity_type = 'product'")
     if events != rows:

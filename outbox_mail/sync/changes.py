@@ -28,7 +28,7 @@ MAX_ORDINARY_CHANGES: Final = 1000
 
 
 class ChangeType(StrEnum):
-    """What has happened to a row. The values are stored."""
+    """The operation that a change records. The values are stored."""
 
     SAVED = "saved"
     """It was inserted or updated, so it must be visible unless it was also deleted."""

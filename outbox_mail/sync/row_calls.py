@@ -1,4 +1,4 @@
-"""What the application tells a sync and asks it about one row, in the application's own transaction."""
+"""The calls with which an application reports or asks about one row, in its own transaction."""
 
 from dataclasses import replace
 from typing import Any, NamedTuple

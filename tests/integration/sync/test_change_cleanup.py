@@ -1,4 +1,4 @@
-"""What retention, erasure and a rename do with the changes that no worker has drained."""
+"""Retention, erasure and renaming handle the changes that no worker has drained."""
 
 from collections.abc import Iterable
 from dataclasses import replace
