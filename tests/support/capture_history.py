@@ -5,12 +5,12 @@ Few keys and values are used, so that a row often returns to an earlier state, o
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from random import Random
 from typing import Any, Protocol
 
 from outbox_mail.sync import Kind, Ref, Sync
-from outbox_mail.sync.capture.drain import Drain
-from tests.support.memory_erp import MemoryErp
+from tests.support.memory_erp import Records
 
 _IDS = range(1, 5)
 _TEXT_COLUMNS = {"brand": "name", "tag": "name", "product": "name", "order": "status"}
@@ -90,32 +90,65 @@ class Writer(Protocol):
     def upsert(self, model: str, ids: list[int], fields: dict[str, Any]) -> None: ...
 
 
+class Delivery(Protocol):
+    """Takes the changes to the ERP."""
+
+    def allow_drain(self) -> None:
+        """Give the drain a turn. The writer's transaction may be open."""
+
+    def allow_delivery(self) -> None:
+        """Give the delivery of the existing events a turn."""
+
+    def finish(self) -> Records:
+        """Return the ERP's records, once every change has been drained and every event has been sent."""
+
+
 class CaptureHistory:
     """Writes to an empty store whose Sync has its triggers, and checks that the ERP follows."""
 
-    def __init__(self, writer: Writer, sync: Sync, erp: MemoryErp, seed: int, accounts: Sequence[str] = ()) -> None:
-        self._writer, self._sync, self._erp = writer, sync, erp
+    def __init__(self, writer: Writer, sync: Sync, delivery: Delivery, seed: int, accounts: Sequence[str] = ()) -> None:
+        self._writer, self._sync, self._delivery = writer, sync, delivery
         self._random, self._accounts = Random(seed), accounts or [None]
 
-    def play(self, transactions: int = 30) -> None:
-        random = self._random
-        for account in self._accounts:
-            with self._writer.begin(account, commits=True):
-                for model in ("brand", "tag", "product", "order", "line", "payment"):
-                    self._writer.upsert(model, [1, 2], self._choose_fields(model))
+    def play(self, transactions: int = 24) -> None:
+        random, delivery = self._random, self._delivery
+        self._fill_store()
+        self._change_each_related_table()
         for _ in range(transactions):
             with self._writer.begin(random.choice(self._accounts), commits=random.random() < 0.9):
                 for _ in range(random.randint(1, 4)):
                     self._write()
                     if random.random() < 0.05:
-                        self._drain()
-            moments = [self._drain, self._deliver_without_drain, self._deliver_and_compare, lambda: None]
+                        delivery.allow_drain()
+            moments = [delivery.allow_drain, delivery.allow_delivery, self._deliver_and_compare, lambda: None]
             # A later write would hide a missed change, so comparisons are frequent.
             random.choices(moments, [2, 2, 5, 1])[0]()
         self._deliver_and_compare()
         for account in self._accounts:
             assert self._sync.catch_up(account=account).emitted == 0
-        assert {action for action, *_ in self._erp.writes} >= {"create", "update"}
+
+    def _fill_store(self) -> None:
+        """Add two rows to each table, and link them so that every path of every kind leads to a row."""
+        for account in self._accounts:
+            with self._writer.begin(account, commits=True):
+                for model in _TABLES:
+                    links = {f"{parent}_id": 1 for parent in _PARENTS.get(model, [])}
+                    self._writer.upsert(model, [1, 2], self._choose_fields(model) | links)
+                self._writer.set_members("product", 1, "tag", [1])
+        self._deliver_and_compare()
+
+    def _change_each_related_table(self) -> None:
+        """Change one table at a time, because a random write to a related row is often hidden by another write."""
+        writer = self._writer
+        changes = [
+            *(partial(writer.update_all, model, [1], {"name": "c"}) for model in ("brand", "tag", "product")),
+            partial(writer.update_all, "line", [1], {"quantity": 3}),
+            partial(writer.set_members, "product", 1, "tag", [1, 2]),
+        ]
+        for change in self._random.sample(changes, len(changes)):
+            with writer.begin(self._random.choice(self._accounts), commits=True):
+                change()
+            self._deliver_and_compare()
 
     def _write(self) -> None:
         random, writer = self._random, self._writer
@@ -174,26 +207,21 @@ class CaptureHistory:
     def _list_ids(self, model: str) -> list[int]:
         return [id_ for (id_,) in self._writer.execute(f"SELECT id FROM {_TABLES[model]} ORDER BY id")]
 
-    def _drain(self) -> None:
-        Drain(self._sync.source, raises=True).run()
-
-    def _deliver_without_drain(self) -> None:
-        self._erp.run(self._sync, drains=False)
-
     def _deliver_and_compare(self) -> None:
-        self._erp.run(self._sync)
+        all_records = self._delivery.finish()
         for account in self._accounts:
             with self._writer.begin(account, commits=False):
                 for kind, sql in _EXPECTED_SQL.items():
                     rows = [row for (row,) in self._writer.execute(f"SELECT to_json(r) FROM ({sql}) r ORDER BY id")]
-                    records = self._list_records(kind, account)
+                    records = _list_records(all_records, kind, account)
                     assert records == rows, (account, kind, records, rows)
 
-    def _list_records(self, kind: str, account: str | None) -> list[dict[str, Any]]:
-        """Return the records with a row's key in place of each record's id."""
-        records = [dict(each) for key, each in self._erp.records.items() if key[:2] == (account, kind)]
-        for record in records:
-            record["id"] = int(record.pop("reference"))
-            if kind == "payment":
-                record["order"] = self._erp.records[account, "order", record["order"]]["reference"]
-        return sorted(records, key=lambda record: record["id"])
+
+def _list_records(all_records: Records, kind: str, account: str | None) -> list[dict[str, Any]]:
+    """Return the records with a row's key in place of each record's id."""
+    records = [dict(each) for key, each in all_records.items() if key[:2] == (account, kind)]
+    for record in records:
+        record["id"] = int(record.pop("reference"))
+        if kind == "payment":
+            record["order"] = all_records[account, "order", record["order"]]["reference"]
+    return sorted(records, key=lambda record: record["id"])

@@ -12,6 +12,8 @@ from outbox_mail import EventStatus, get_event_statuses
 from outbox_mail.errors import EventRefusedError
 from outbox_mail.sync import Api, Kind, OnCreate, Ref, Sync
 from tests.support.mock_apis.rest_erp import MockRestErp, Record
+from tests.support.mock_apis.server import MockApi
+from tests.support.unsent_events import list_unsent
 
 Base = declarative_base()
 
@@ -156,7 +158,7 @@ def build_sessions(database_url: str) -> sessionmaker[Session]:
     return sessionmaker(create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(database_url)))
 
 
-def format_destination(name: str, erp: MockRestErp, call: str, *events: str) -> str:
+def format_destination(name: str, erp: MockApi, call: str, *events: str) -> str:
     """Return the destination's table in the destinations file."""
     return (
         f'[destinations.{name}]\nurl = "{erp.origin}/api/"\nallow = ["127.0.0.1"]\ncall = "{call}"\n'
@@ -250,12 +252,7 @@ class ErpShop:
             self.connection.execute(sql, {"name": name})
 
     def list_unsent(self) -> list[str]:
-        """Return the events that are neither sent nor replaced, as "ENTITY_TYPE [ERROR_CODE]"."""
-        sql = """SELECT concat_ws(' ', e.entity_type, d.error_code)
-            FROM outbox_events e LEFT JOIN outbox_event_deliveries d ON d.event_id = e.id
-            WHERE e.routed_at IS NULL OR d.status <> 'SENT' AND d.error_code IS DISTINCT FROM 'replaced'
-            UNION ALL SELECT DISTINCT ON (kind, value) kind || ' undrained' FROM outbox_sync_changes"""
-        return sorted(each for (each,) in self.connection.execute(sql))
+        return list_unsent(self.connection)
 
     def count_events(self, kind: str, id_: int) -> int:
         sql = "SELECT count(*) FROM outbox_events WHERE entity_type = %s AND entity_id = %s"

@@ -23,14 +23,16 @@ from outbox_mail.testing.syncs import run_sync
 _DESTINATIONS = '[destinations.erp]\ncall = "memory_erp_app:erp"\nevents = ["sync.erp.*"]\n'
 _PENDING_SQL = "SELECT id FROM outbox_event_deliveries WHERE status = 'PENDING' ORDER BY created_at, id"
 
+type Records = dict[tuple[str | None, str, str], dict[str, Any]]
+"""An ERP's records by account, kind and id."""
+
 
 class MemoryErp:
     """Keeps each account's records apart. ``api`` is the class to give a ``Sync``."""
 
     def __init__(self, database_url: str) -> None:
         self.database_url = database_url
-        self.records: dict[tuple[str | None, str, str], dict[str, Any]] = {}
-        """The records by account, kind and id."""
+        self.records: Records = {}
         self.writes: list[tuple[str, str, Any]] = []
         self.api = type("Erp", (_MemoryApi,), {"erp": self})
 
@@ -98,6 +100,23 @@ class MemoryErp:
             return connection.execute(query).fetchall()
 
 
+class LocalDelivery:
+    """Drains and delivers for a ``CaptureHistory``, at exactly the moments that the history chooses."""
+
+    def __init__(self, erp: MemoryErp, sync: Sync) -> None:
+        self._erp, self._sync = erp, sync
+
+    def allow_drain(self) -> None:
+        Drain(self._sync.source, raises=True).run()
+
+    def allow_delivery(self) -> None:
+        self._erp.run(self._sync, drains=False)
+
+    def finish(self) -> Records:
+        self._erp.run(self._sync)
+        return self._erp.records
+
+
 class _MemoryApi(Api):
     erp: MemoryErp
     search_delay_seconds = 0
@@ -117,7 +136,7 @@ class _MemoryApi(Api):
 
     def update(self, kind, record, changes):
         self.erp.writes.append(("update", kind, changes))
-        record.update(changes)
+        self.erp.records[self.event.account, kind, record["id"]].update(changes)
 
     def delete(self, kind, record):
         self.erp.writes.append(("delete", kind, record["reference"]))

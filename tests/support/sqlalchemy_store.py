@@ -3,11 +3,12 @@
 import asyncio
 from contextlib import contextmanager
 
-from sqlalchemy import Column, ForeignKey, Integer, Table, Text, delete, select, text, update
+from sqlalchemy import Column, ForeignKey, Integer, Table, Text, create_engine, delete, select, text, update
 from sqlalchemy.dialects.postgresql import insert
-from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import Session, declarative_base, relationship
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session, declarative_base, relationship, sessionmaker
 
+from outbox_mail.sync import Sync
 from tests.support.capture_history import build_kinds
 
 Base = declarative_base()
@@ -66,6 +67,30 @@ class Payment(Base):
 
 KINDS = build_kinds(Product, Tag, Order, Payment)
 _MODELS = {each.__name__.lower(): each for each in (Brand, Tag, Product, Order, Line, Payment)}
+
+
+def create_store_engine(database_url, driver, create=create_engine):
+    return create(database_url.replace("postgresql:", f"postgresql+{driver}:"))
+
+
+def build_sync(api, engine):
+    return Sync("erp", api, KINDS, sessions=sessionmaker(engine))
+
+
+def create_tables(sync, engine):
+    with engine.begin() as connection:
+        Base.metadata.create_all(connection)
+        sync.install(connection)
+
+
+@contextmanager
+def open_async_writer(database_url, driver):
+    engine = create_store_engine(database_url, driver, create_async_engine)
+    with asyncio.Runner() as runner:
+        try:
+            yield AsyncSessionWriter(engine, runner)
+        finally:
+            runner.run(engine.dispose())
 
 
 class SessionWriter:

@@ -1,9 +1,12 @@
 """A Sync sees what Django changes. The cases run in subprocesses, because Django's settings are process-wide."""
 
+import os
 import subprocess
 import sys
 
 import pytest
+
+from tests.support.django_sync.runner import build_django_environment
 
 PACKAGE = "tests.support.django_sync"
 
@@ -27,11 +30,11 @@ PACKAGE = "tests.support.django_sync"
 def test_django_cases(database_url, root, tmp_path, project, labels):
     if project == "tenants":
         pytest.importorskip("django_tenants")
-    command = [sys.executable, "-W", "error::UserWarning", "-m", f"{PACKAGE}.runner", database_url, tmp_path, project]
+    command = [sys.executable, "-W", "error::UserWarning", "-m", f"{PACKAGE}.runner", tmp_path]
+    command += [f"{PACKAGE}.{each}" for each in labels]
+    environment = os.environ | build_django_environment(project, database_url)
 
-    result = subprocess.run(
-        [*command, *(f"{PACKAGE}.{each}" for each in labels)], cwd=root, capture_output=True, text=True, check=False
-    )
+    result = subprocess.run(command, cwd=root, env=environment, capture_output=True, text=True, check=False)
 
     assert result.returncode == 0, result.stderr
     assert "Ran 0 tests" not in result.stderr

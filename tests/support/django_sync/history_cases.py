@@ -1,21 +1,27 @@
 """Random histories in Django, with two tenants if the project has django-tenants."""
 
+from contextlib import nullcontext
+
 from django.apps import apps
 from django.core.management import call_command
 from django.test import TransactionTestCase
 
 from tests.support.capture_history import CaptureHistory
 from tests.support.django_sync.store.erp import DjangoWriter, erp, sync
+from tests.support.memory_erp import LocalDelivery
 lazy from tests.support.django_sync.tenant_cases import create_tenants
+
+
+def create_accounts():
+    return create_tenants("oak", "elm") if apps.is_installed("django_tenants") else nullcontext(())
 
 
 def play(seed):
     erp.records.clear()
-    if apps.is_installed("django_tenants"):
-        with create_tenants("oak", "elm"):
-            CaptureHistory(DjangoWriter(), sync, erp, 100 + seed, ["oak", "elm"]).play()
-    else:
-        CaptureHistory(DjangoWriter(), sync, erp, 200 + seed).play()
+    with create_accounts() as accounts:
+        CaptureHistory(
+            DjangoWriter(), sync, LocalDelivery(erp, sync), seed + (100 if accounts else 200), accounts
+        ).play()
 
 
 class FirstSeed(TransactionTestCase):

@@ -17,7 +17,7 @@ def create_tenants(*names):
     for name in names:
         Client(schema_name=name).save(verbosity=0)
     try:
-        yield
+        yield names
     finally:
         connection.set_schema_to_public()
         execute(f"DROP SCHEMA IF EXISTS {', '.join(names)} CASCADE")

@@ -17,13 +17,13 @@ if apps.is_installed("django_tenants"):
 
 _MODELS = {each.__name__.lower(): each for each in (Brand, Tag, Product, Order, Line, Payment)}
 
+
+def build_sync(api):
+    return Sync("erp", api, build_kinds(Product, Tag, Order, Payment), account_context=schema_context)
+
+
 erp = MemoryErp("")
-sync = Sync(
-    "erp",
-    erp.api,
-    build_kinds(Product, Tag, Order, Payment),
-    account_context=schema_context,
-)
+sync = build_sync(erp.api)
 
 
 def execute(sql):
