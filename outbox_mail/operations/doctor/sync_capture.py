@@ -24,7 +24,7 @@ _LISTED_TABLES: Final = 5
 
 # A trigger's first argument is its destination.
 _WATCHED_TABLES_SQL: Final = r"""
-    SELECT split_part(encode(tgargs, 'escape'), '\000', 1), array_agg(DISTINCT tgrelid::regclass::text)
+    SELECT split_part(encode(tgargs, 'escape'), E'\\000', 1), array_agg(DISTINCT tgrelid::regclass::text)
     FROM pg_trigger WHERE tgfoid = to_regprocedure('outbox_sync_capture()') GROUP BY 1 ORDER BY 1"""
 
 

@@ -32,7 +32,7 @@ _EMAILS_SQL: Final = f"""
 # The outbox's own events about a recipient hold nothing personal but the address, which erasure replaces anyway.
 _EVENTS_SQL: Final = rf"""
     SELECT id, entity_type, entity_id, type, related_entities,
-        ARRAY(SELECT (regexp_matches(left(data::text, 65536), '[\w.+-]+@[\w.-]+\w', 'g'))[1])
+        ARRAY(SELECT (regexp_matches(left(data::text, 65536), E'[\\w.+-]+@[\\w.-]+\\w', 'g'))[1])
     FROM (SELECT *, {_POSITION} AS number FROM outbox_events t
         WHERE {{condition}} AND data IS NOT NULL AND type NOT IN ({", ".join(map(repr, RECIPIENT_EVENT_TYPES))})) e
     WHERE number <= %(limit)s"""

@@ -164,3 +164,19 @@ def test_deleted_records_are_not_reported_as_kept(connection: Connection, run: I
     assert done.code == 0, done.err
     assert connection.execute("SELECT id FROM email_messages").fetchall() == []
     assert "linked record" not in done.out
+
+
+@pytest.mark.parametrize("conforming_strings", ["on", "off"])
+def test_address_in_an_events_data_shows_who_else_is_involved(
+    connection: Connection, run: InProcessRunner, conforming_strings: str
+) -> None:
+    with connection.transaction():
+        emit(connection, "order.placed", {"email": ADA}, entity=("order", 1))
+        emit(connection, "parcel.sent", {"neighbour": BOB}, entity=("parcel", 5), after=[("order", 1)])
+    settle(connection)
+    setting = f"standard_conforming_strings = {conforming_strings}"
+    connection.execute(f"ALTER DATABASE {connection.info.dbname} SET {setting}")
+    try:
+        assert read_candidates(run, ADA)["parcel:5"]["others"] == [BOB]
+    finally:
+        connection.execute(f"ALTER DATABASE {connection.info.dbname} RESET standard_conforming_strings")
