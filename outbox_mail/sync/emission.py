@@ -63,7 +63,7 @@ def emit_events(source: Source, handle: Any, events: Iterable[SyncEvent], priori
                 "type": type_,
                 "data": note.to_data(),
                 "entity": (key.kind, key.reference),
-                "requires": requires[:MAX_RELATED_ENTITIES],
+                "requires": requires[:MAX_RELATED_ENTITIES] or None,
                 "replaces": [type_],
                 "occurred_at": occurred_at,
                 "priority": source.kinds[key.kind].priority if priority is None else priority,

@@ -10,8 +10,10 @@ from outbox_mail.sync.state import NoteState, Origin, RecordState, StoredId, Syn
 def follow_stored_id(state: SyncState, stored: StoredId, now: float) -> SyncState:
     """Return the state after any change that an operator, a replay or an earlier function has made to the stored id."""
     record, is_revised = state.record, stored.revision != state.stored_revision
-    if is_revised or stored.remote_id not in {state.stored_id, record.id}:
-        is_same = stored.remote_id == record.id
+    if not is_revised and stored.remote_id == state.stored_id:
+        return state
+    is_same = stored.remote_id == record.id
+    if is_revised or not is_same:
         if stored.remote_id is None:
             state = SyncState(notes=NoteState(sequence=state.notes.sequence, is_deleted=state.notes.is_deleted))
         elif is_revised and not stored.is_stale:

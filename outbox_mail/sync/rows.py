@@ -2,7 +2,7 @@
 
 import hashlib
 import json
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
@@ -14,7 +14,9 @@ from outbox_mail.outbox.own_names import find_owner, to_stored_name, to_visible_
 from outbox_mail.sync.kinds import Kind, OnCreate, Ref
 
 _DIGEST_CHARS: Final = 16
-_DIGEST_ENCODER: Final = json.JSONEncoder(sort_keys=True, default=lambda link: {"$ref": [link.kind, link.id]})
+_encode: Final = json.JSONEncoder(
+    sort_keys=True, check_circular=False, default=lambda link: {"$ref": [link.kind, link.id]}
+).encode
 _JSON_SCALAR_TYPES: Final = frozenset({str, int, float, bool, type(None)})
 
 
@@ -62,6 +64,8 @@ class Row:
     fields: Mapping[str, Any] = field(default_factory=dict)
     """JSON values, in which each link is still a ``Ref``."""
     digests: Mapping[str, str] = field(default_factory=dict)
+    links: Mapping[str, Sequence[Ref]] = field(default_factory=dict)
+    """The links in each field that has any."""
     creation_only_names: frozenset[str] = frozenset()
     error: Exception | None = None
     """The exception that one of the kind's functions raised. The row then has no fields."""
@@ -76,9 +80,7 @@ class Row:
 
     def list_links(self, names: Iterable[str]) -> list[Ref]:
         """Return the distinct links in the named fields."""
-        links: list[Ref] = []
-        _convert([self.fields[name] for name in names], links.append)
-        return list(dict.fromkeys(links))
+        return list(dict.fromkeys(link for name in names for link in self.links.get(name, ())))
 
     def resolve_fields(self, names: Iterable[str], record_ids: Mapping[Ref, Any]) -> dict[str, Any]:
         """Return the named fields, with the id of a record in place of each link."""
@@ -91,9 +93,11 @@ def map_instance(kind: Kind, key: Key, instance: Any, kind_names: Container[str]
     def check_link(link: Ref) -> Ref:
         if link.kind not in kind_names:
             raise UnsupportedFieldError(f"A Ref names the kind {link.kind!r}, which the Sync does not have")
+        links.setdefault(name, []).append(link)
         return link
 
     is_wanted = kind.when is None or bool(kind.when(instance))
+    links: dict[str, list[Ref]] = {}
     fields, creation_only_names = {}, set()
     for name, value in kind.fields(instance).items():
         if name in {"id", "reference"}:
@@ -102,21 +106,28 @@ def map_instance(kind: Kind, key: Key, instance: Any, kind_names: Container[str]
             creation_only_names.add(name)
         fields[name] = _convert(value.value if isinstance(value, OnCreate) else value, check_link)
     # The key makes equal values of different rows have different digests.
-    digests = {name: _compute_digest([key, name, value]) for name, value in fields.items()}
+    # Each text is the JSON of [key, name, value]. The encoder is several times faster for a string than for a list.
+    start = (
+        f"[[{_encode(key.kind)}, {_encode(key.reference)}, {'null' if key.account is None else _encode(key.account)}], "
+    )
+    digests = {name: _compute_digest(f"{start}{_encode(name)}, {_encode(value)}]") for name, value in fields.items()}
     return Row(
         key,
-        fingerprint=_compute_digest([digests, sorted(creation_only_names), is_wanted]),
+        fingerprint=_compute_digest(_encode([digests, sorted(creation_only_names), is_wanted])),
         exists=True,
         is_wanted=is_wanted,
         fields=fields,
         digests=digests,
+        links=links,
         creation_only_names=frozenset(creation_only_names),
     )
 
 
 def build_failed_row(key: Key, error: Exception) -> Row:
     """Return a row whose mapping has raised an exception."""
-    return Row(key, fingerprint=_compute_digest(type(error).__name__), exists=True, is_wanted=True, error=error)
+    return Row(
+        key, fingerprint=_compute_digest(_encode(type(error).__name__)), exists=True, is_wanted=True, error=error
+    )
 
 
 def _convert(value: Any, convert_link: Callable[[Ref], Any]) -> Any:
@@ -126,20 +137,21 @@ def _convert(value: Any, convert_link: Callable[[Ref], Any]) -> Any:
         return value
     if isinstance(value, Enum):
         value = value.value
+    if isinstance(value, (Decimal, UUID)):
+        return str(value)
+    if isinstance(value, (list, tuple)):
+        return [_convert(each, convert_link) for each in value]
     if isinstance(value, Ref):
         return None if value.id is None else convert_link(_normalize_link(value))
-    if isinstance(value, Mapping):
+    # The check for the abstract class is slow, so it comes last.
+    if isinstance(value, (dict, Mapping)):
         return {str(name): _convert(each, convert_link) for name, each in value.items()}
-    if isinstance(value, list | tuple):
-        return [_convert(each, convert_link) for each in value]
     return _convert_scalar(value)
 
 
 def _convert_scalar(value: Any) -> Any:
     if value is None or isinstance(value, str | int | float):
         return value
-    if isinstance(value, Decimal | UUID):
-        return str(value)
     if isinstance(value, datetime) and value.tzinfo:
         # The application and a worker may have connections in different time zones.
         return value.astimezone(UTC).isoformat()
@@ -156,5 +168,5 @@ def _normalize_link(link: Ref) -> Ref:
     return Ref(link.kind, str(link.id))
 
 
-def _compute_digest(value: Any) -> str:
-    return hashlib.sha256(_DIGEST_ENCODER.encode(value).encode()).hexdigest()[:_DIGEST_CHARS]
+def _compute_digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:_DIGEST_CHARS]

@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final
@@ -66,7 +66,10 @@ class Source:
 
     def find_reference(self, kind: Kind, value: str) -> str | None:
         """Return the reference of the row whose key the database writes like this, or None if no row can have it."""
-        return next(map(str, self._parse_valid_ids(kind, [value])), None)
+        try:
+            return str(self.orm.parse_id(kind, value))
+        except ValueError:
+            return None
 
     def find_default_account(self, kind: Kind) -> str | None:
         """Return the account of the kind's rows in the caller's context, unless the kind says otherwise."""
@@ -134,8 +137,10 @@ class Source:
     def _parse_valid_ids(self, kind: Kind, ids: Iterable[Any]) -> list[Any]:
         parsed = []
         for each in ids:
-            with suppress(ValueError):  # No row has such a key.
+            try:
                 parsed.append(self.orm.parse_id(kind, each))
+            except ValueError:  # No row has such a key.
+                continue
         return parsed
 
 

@@ -29,11 +29,12 @@ encode_json: Final = json_encoder.encode
 
 def validate_single_line(field: str, value: object, max_chars: int) -> str:
     """Return ``value`` if it is a non-empty, single-line string. Otherwise raise ``InvalidRequestError``."""
-    if not is_string_like(value):
-        raise InvalidRequestError(
-            field, f"expected a string, got {type(value).__name__}", "Convert the value to a string"
-        )
-    value = convert_to_string(value)
+    if type(value) is not str:
+        if not is_string_like(value):
+            raise InvalidRequestError(
+                field, f"expected a string, got {type(value).__name__}", "Convert the value to a string"
+            )
+        value = convert_to_string(value)
     if not value.strip():
         raise InvalidRequestError(field, "must not be empty", "Pass a value or omit the argument")
     if len(value) > max_chars:
