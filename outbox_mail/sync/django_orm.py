@@ -3,7 +3,7 @@
 # ruff: noqa: SLF001 - _meta and _base_manager are part of Django's public API
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any, Final
 from uuid import UUID
@@ -111,6 +111,10 @@ class DjangoOrm:
         """Make the writes of a block atomic, because Django otherwise commits each of them."""
         atomic: AbstractContextManager[None] = transaction.atomic(handle.alias)
         return atomic
+
+    def refuse_commits(self, handle: Any) -> AbstractContextManager[None]:  # noqa: ARG002 - part of the interface
+        """Do nothing, because Django refuses a commit in an atomic block."""
+        return nullcontext()
 
     async def run_sync[Result](self, handle: Any, function: Callable[[Any], Result]) -> Result:
         """Call a function in the thread in which Django's async methods run their queries."""

@@ -53,6 +53,9 @@ class Orm(Protocol):
     def join_transaction(self, handle: Any) -> AbstractContextManager[None]:
         """Make the writes of a block atomic, if the handle would otherwise commit each of them."""
 
+    def refuse_commits(self, handle: Any) -> AbstractContextManager[None]:
+        """Make a commit in the block raise an exception, and commit nothing."""
+
     async def run_sync[Result](self, handle: Any, function: Callable[[Any], Result]) -> Result:
         """Call a function with the synchronous form of an asynchronous handle."""
 

@@ -57,9 +57,8 @@ class RowCalls:
             emit_events(self._source, handle, [build_event(self._source, Row(key), Reason.DELETION_RECEIVED)])
             return
         names = _list_received_names(before, after)
-        if self._may_have_other_children(store, before):
-            names = [name for name in names if not isinstance(after.fields[name], list | dict)]
-        if names:
+        # Any field may be computed from the children, and sending a received value back is better than losing one.
+        if names and not self._may_have_other_children(store, before):
             event = build_event(self._source, after, Reason.RECEIVED, names)
             if before.pending:  # The drain would skip these changes as reported if it found the row's fingerprint.
                 event = event._replace(note=replace(event.note, fingerprint=None))

@@ -3,7 +3,7 @@
 import operator
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cache
 from itertools import groupby, pairwise
 from typing import Any, Final
@@ -116,6 +116,21 @@ class SqlAlchemyOrm:
     def join_transaction(self, handle: Any) -> AbstractContextManager[None]:  # noqa: ARG002 - part of the interface
         """Do nothing, because a session is always in a transaction."""
         return nullcontext()
+
+    @contextmanager
+    def refuse_commits(self, handle: Any) -> Iterator[None]:
+        """Make a session's commit in the block raise ``InvalidRequestError``. It may still release a savepoint."""
+
+        def refuse(session: Session) -> None:
+            if not session.in_nested_transaction():
+                raise InvalidRequestError("handle", "cannot commit inside receiving()", "Commit after the block")
+
+        session = handle() if isinstance(handle, scoped_session) else handle
+        with ExitStack() as stack:
+            if isinstance(session, Session):
+                event.listen(session, "before_commit", refuse)
+                stack.callback(event.remove, session, "before_commit", refuse)
+            yield
 
     async def run_sync[Result](self, handle: Any, function: Callable[[Any], Result]) -> Result:
         """Call a function with the synchronous form of an asynchronous session or connection."""

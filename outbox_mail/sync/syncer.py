@@ -123,11 +123,12 @@ class Sync:
             id: The primary key of the row.
 
         Raises:
-            InvalidRequestError: The row does not exist.
+            InvalidRequestError: The row does not exist, or the block commits the session.
         """
-        found = self.source.get_kind(kind)
-        self.source.orm.flush(handle)
-        with self.source.orm.join_transaction(handle):
+        orm, found = self.source.orm, self.source.get_kind(kind)
+        orm.flush(handle)
+        # The note that marks the changes as received must be committed together with them.
+        with orm.join_transaction(handle), orm.refuse_commits(handle):
             before = self._calls.start_receiving(handle, found, id)
             yield
             self._calls.finish_receiving(handle, found, before)
@@ -137,7 +138,8 @@ class Sync:
         """Like ``receiving()``, but for an asynchronous session or an async Django view, where it is not atomic."""
         orm, found = self.source.orm, self.source.get_kind(kind)
         before = await orm.run_sync(handle, lambda each: self._calls.start_receiving(each, found, id))
-        yield
+        with await orm.run_sync(handle, orm.refuse_commits):
+            yield
         await orm.run_sync(handle, lambda each: self._calls.finish_receiving(each, found, before))
 
     def link(self, handle: Any, kind: str, id: Any, remote_id: str | int | UUID) -> None:  # noqa: A002 - the usual name

@@ -336,6 +336,8 @@ def test_async_sessions_save_receive_and_link(shop, database_url, driver):
         async with sessions.begin() as session:
             async with sync.areceiving(session, "order", 1):
                 (await session.get(Order, 1)).status = "shipped"
+                with pytest.raises(InvalidRequestError, match="Commit after the block"):
+                    await session.commit()
             session.add(Customer(id=3, name="From the ERP"))
             await sync.alink(session, "customer", 3, 77)
             await session.execute(update(Customer).where(Customer.id == 1).values(name="Bulk"))
