@@ -74,13 +74,14 @@ class SyncThreads:
             thread.join(max(0.0, give_up_at - time.monotonic()))
 
     def _run(self, destination: str) -> None:
-        requested = self._requested[destination]
+        source, requested = self._sources[destination], self._requested[destination]
+        drain = Drain(source)
         # The first slice runs even during shutdown, because a prefork child may be recycled after every task.
         while True:
             with self._lock:
                 restores = RESTORE_TASK in requested
                 requested.clear()
-            is_finished = self._run_slice(self._sources[destination], restores=restores)
+            is_finished = self._run_slice(source, drain, restores=restores)
             with self._lock:
                 if not is_finished:
                     requested.add(DRAIN_TASK)
@@ -88,13 +89,13 @@ class SyncThreads:
                     del self._threads[destination]
                     return
 
-    def _run_slice(self, source: Source, *, restores: bool) -> bool:
+    def _run_slice(self, source: Source, drain: Drain, *, restores: bool) -> bool:
         """Return False if the time ran out. After an error, the relay repeats its request."""
         try:
             with release_application_connections():
                 if restores:
                     restore_triggers(source)
-                return Drain(source).run(_SLICE_SECONDS)
+                return drain.run(_SLICE_SECONDS)
         except BaseException as error:  # noqa: BLE001 - even sys.exit() must not leave a Sync with a dead thread
             # The text of any other exception may quote a row or a password.
             reason = str(error) if isinstance(error, ConfigurationError) else None

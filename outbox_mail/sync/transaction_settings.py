@@ -7,8 +7,10 @@ from typing import Any, Final
 
 from outbox_mail.outbox.write.drivers import Statement, make_statement_runner
 
-CONFLICT_SQLSTATES: Final = frozenset({"55P03", "57014", "40001"})
-"""A lock timeout, which PostgreSQL may also report as a cancellation, and a conflict under REPEATABLE READ."""
+LOCK_SQLSTATES: Final = frozenset({"55P03", "40001"})
+"""A lock timeout, and a conflict under REPEATABLE READ."""
+CONFLICT_SQLSTATES: Final = LOCK_SQLSTATES | {"57014"}
+"""PostgreSQL may also report a lock timeout as a cancellation, which is otherwise a statement timeout."""
 
 # OFFSET 0 makes PostgreSQL read each setting before it changes it.
 _REPLACE_SQL: Final = """

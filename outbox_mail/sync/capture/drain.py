@@ -8,6 +8,7 @@ import logging
 import math
 import time
 from collections.abc import Sequence
+from functools import cached_property
 from typing import Final
 
 from outbox_mail.errors import ConfigurationError
@@ -19,11 +20,16 @@ from outbox_mail.sync.changes import EVERY_ACCOUNT, EVERY_ROW, Change, ChangeGro
 from outbox_mail.sync.source import BY_SCHEMA, Source
 from outbox_mail.sync.store import Store
 from outbox_mail.sync.transaction_settings import CONFLICT_SQLSTATES, override_settings
+from outbox_mail.sync.watches import Watch
 
 _log: Final = logging.getLogger("outbox_mail.sync")
 
-_PAGE_SIZE: Final = 500
+_MIN_PAGE_SIZE: Final = 25
+_MAX_PAGE_SIZE: Final = 500
+_BULK_PAGE_SECONDS: Final = 0.3
+"""The time that a page of the bulk lane should take. It delays ordinary changes, and the process's other threads."""
 _HALVING_SECONDS: Final = 0.25
+"""The time without a success after which the rest of a failing group is postponed."""
 _UNTRIED_DELAY_SECONDS: Final = 0.5
 """Shorter than the other delays, so that the values which have failed do not come first again."""
 _CONFLICT_DELAY_SECONDS: Final = 1
@@ -42,24 +48,36 @@ class Drain:
 
     def __init__(self, source: Source, *, raises: bool = False) -> None:
         self._source, self._raises = source, raises
-        self._watches = {(each.kind, each.path): each for each in source.watches}
+        self._bulk_page_size = _MIN_PAGE_SIZE
+
+    @cached_property
+    def _watches(self) -> dict[tuple[str, str], Watch]:
+        return {(each.kind, each.path): each for each in self._source.watches}
 
     def run(self, seconds: float = math.inf) -> bool:
         """Drain until no change is due, or another drain is at work. Return False if the time ran out first."""
         ends_at = time.monotonic() + seconds
         try:
             # The lanes take turns, so an ordinary change waits for one page of a bulk statement at most.
-            while self._drain_page(is_bulk=False) + self._drain_page(is_bulk=True):
+            while self._drain_page(_MAX_PAGE_SIZE, is_bulk=False) + self._drain_bulk_page():
                 if time.monotonic() >= ends_at:
                     return False
         except _BusyError:
             pass
         return True
 
-    def _drain_page(self, *, is_bulk: bool) -> int:
+    def _drain_bulk_page(self) -> int:
+        """Drain a page, and size the next one by the time that it took."""
+        size, started_at = self._bulk_page_size, time.monotonic()
+        count = self._drain_page(size, is_bulk=True)
+        fitting_size = size * min(_BULK_PAGE_SECONDS / (time.monotonic() - started_at), 2) if count else 0
+        self._bulk_page_size = min(max(round(fitting_size), _MIN_PAGE_SIZE), _MAX_PAGE_SIZE)
+        return count
+
+    def _drain_page(self, size: int, *, is_bulk: bool) -> int:
         source = self._source
         with source.orm.begin() as handle, override_settings(handle, enable_sort="off", jit="off"):
-            due = changes.list_due(Store(handle, source.destination), _PAGE_SIZE, is_bulk=is_bulk)
+            due = changes.list_due(Store(handle, source.destination), size, is_bulk=is_bulk)
         # The rows that others link to get their events first.
         positions = {name: position for position, name in enumerate(source.kinds)}
         for group in sorted(due, key=lambda each: positions.get(each.kind, -1)):
@@ -73,6 +91,7 @@ class Drain:
             part = parts.pop()
             try:
                 self._drain(group, part)
+                give_up_at = time.monotonic() + _HALVING_SECONDS
             except _BusyError:
                 raise
             except Exception as error:

@@ -18,7 +18,7 @@ from outbox_mail.sync.rows import Key, Row
 from outbox_mail.sync.snapshots import Snapshot, apply_changes, read_noted_rows
 from outbox_mail.sync.source import Source
 from outbox_mail.sync.store import Entry, Store
-from outbox_mail.sync.transaction_settings import CONFLICT_SQLSTATES
+from outbox_mail.sync.transaction_settings import LOCK_SQLSTATES
 
 
 class RowChangedError(Exception):
@@ -64,7 +64,7 @@ def _read(source: Source, store: Store, entries: Mapping[Key, Entry]) -> dict[Ke
 def _raise_database_errors(rows: Iterable[Row]) -> None:
     """Raise the error of a mapping that met a lock or an outage, which says nothing about the row."""
     for row in rows:
-        if row.error and (find_sqlstate(row.error) in CONFLICT_SQLSTATES or is_database_unavailable(row.error)):
+        if row.error and (find_sqlstate(row.error) in LOCK_SQLSTATES or is_database_unavailable(row.error)):
             raise row.error
 
 

@@ -1,6 +1,7 @@
 """The drain turns recorded changes into events, however far behind the application and the workers it is."""
 
 from dataclasses import replace
+from itertools import count, pairwise
 from unittest.mock import Mock
 
 import psycopg
@@ -8,13 +9,13 @@ import pytest
 from sqlalchemy import Column, Enum, Integer, Text, text
 from sqlalchemy.orm import declarative_base, object_session
 
-from outbox_mail import Priority
+from outbox_mail import InvalidRequestError, Priority
 from outbox_mail.sync import changes, scan
 from outbox_mail.sync.capture import drain
 from outbox_mail.sync.capture.drain import Drain
 from outbox_mail.sync.store import Store
 from tests.support.erp_matching import build_kinds
-from tests.support.erp_shop import KINDS, BulkErp, Customer, Order
+from tests.support.erp_shop import KINDS, BulkErp, Customer, Order, describe_order
 from tests.support.local_erp_shop import LocalShop, shop
 
 __all__ = ["shop"]
@@ -134,9 +135,31 @@ def test_changes_beyond_a_transactions_first_thousand_take_turns_with_a_new_orde
         assert not Drain(shop.sync.source).run(0)
 
     assert shop.count_events("order", 43) == 1
-    assert count_changes(shop, "is_bulk") == count_changes(shop) == 500
+    assert count_changes(shop, "is_bulk") == count_changes(shop) > 0
+    shop.drain()
     sql = "SELECT priority, count(*) FROM outbox_events WHERE entity_type = 'product' AND entity_id <> '1' GROUP BY 1"
-    assert dict(shop.connection.execute(sql).fetchall()) == {Priority.NORMAL: 1000, Priority.BULK: 1500}
+    assert dict(shop.connection.execute(sql).fetchall()) == {Priority.NORMAL: 1000, Priority.BULK: 2000}
+
+
+@pytest.mark.parametrize(("row_seconds", "sizes"), [(0.0001, [25, 50, 100, 200, 400, 500]), (0.005, [25, 50, 60, 60])])
+def test_bulk_page_has_the_rows_that_fit_in_its_time(shop: LocalShop, monkeypatch, row_seconds, sizes) -> None:
+    clock = Mock(**{"monotonic.return_value": 0.0})
+
+    def describe_slowly(product):
+        clock.monotonic.return_value += row_seconds
+        return KINDS["product"].fields(product)
+
+    deploy_without_drain(shop, replace(KINDS["product"], fields=describe_slowly))
+    shop.connection.execute("INSERT INTO shop_product SELECT generate_series(100, 1599), 'Tea'")
+    shop.sync.catch_up()  # A row that has an entry is mapped only once.
+    monkeypatch.setattr(drain, "time", clock)
+    worker, counts = Drain(shop.sync.source, raises=True), [count_changes(shop)]
+
+    for _ in sizes:
+        worker.run(0)
+        counts.append(count_changes(shop))
+
+    assert [before - after for before, after in pairwise(counts)] == sizes
 
 
 def test_row_that_the_application_has_locked_holds_up_no_other(shop: LocalShop, monkeypatch) -> None:
@@ -271,17 +294,37 @@ def test_receiving_does_not_hide_an_undrained_change_to_a_record_that_was_never_
     assert shop.erp.list_updates() == [{"name": "Grace"}]
 
 
-def test_received_change_is_not_sent_back_despite_a_commit_or_a_touched_line_in_the_block(shop: LocalShop) -> None:
+def test_total_follows_a_line_that_another_transaction_adds_while_receiving(shop: LocalShop) -> None:
+    def describe_with_total(order):
+        return describe_order(order) | {"total": sum(line.quantity for line in order.lines)}
+
+    deploy_without_drain(shop, replace(KINDS["order"], fields=describe_with_total))
+
+    with shop.sessions.begin() as session, shop.sync.receiving(session, "order", 42):
+        session.get(Order, 42).status = "paid"
+        shop.connection.execute("INSERT INTO shop_line VALUES (99, 42, 1, 5)")
+
+    assert catch_up_with_changes(shop) == []
+    assert shop.get_record("order", 42)["total"] == 7
+
+
+@pytest.mark.parametrize("has_savepoint", [False, True])
+def test_receiving_refuses_a_commit_in_its_block(shop: LocalShop, has_savepoint: bool) -> None:
     deploy_without_drain(shop)
 
     with shop.sessions() as session:
         with shop.sync.receiving(session, "order", 42):
-            session.get(Order, 42).status = "confirmed"
-            shop.connection.execute("UPDATE shop_line SET quantity = quantity")
-            session.commit()
+            with session.begin_nested():
+                session.get(Order, 42).status = "confirmed"
+            if has_savepoint:
+                session.begin_nested()
+            with pytest.raises(InvalidRequestError, match="Commit after the block"):
+                session.commit()
+            assert shop.connection.execute("SELECT FROM shop_order WHERE status = 'confirmed'").rowcount == 0
         session.commit()
     shop.edit_record("order", 42, status="shipped")
 
+    assert shop.connection.execute("SELECT status FROM shop_order").fetchall() == [("confirmed",)]
     assert catch_up_with_changes(shop) == []
     assert shop.erp.list_updates() == []
 
@@ -301,13 +344,14 @@ def test_unmapped_update_overwrites_no_record_that_was_entered_by_hand(shop: Loc
     assert shop.erp.list_updates() == [{"phone": "2"}]
 
 
-def test_row_that_the_orm_cannot_load_holds_up_no_other(shop: LocalShop) -> None:
-    class Townsman(declarative_base()):
-        __tablename__ = "shop_customer"
-        id = Column(Integer, primary_key=True)
-        name, phone = Column(Text), Column(Text)
-        town = Column(Enum("York", native_enum=False))
+class Townsman(declarative_base()):
+    __tablename__ = "shop_customer"
+    id = Column(Integer, primary_key=True)
+    name, phone = Column(Text), Column(Text)
+    town = Column(Enum("York", native_enum=False))
 
+
+def test_row_that_the_orm_cannot_load_holds_up_no_other(shop: LocalShop) -> None:
     shop.deploy(replace(KINDS["customer"], model=Townsman))
     shop.connection.execute("""INSERT INTO shop_customer (id, town)
         SELECT n, CASE n WHEN 4 THEN 'Hull' ELSE 'York' END FROM generate_series(1, 4) n""")
@@ -316,6 +360,30 @@ def test_row_that_the_orm_cannot_load_holds_up_no_other(shop: LocalShop) -> None
 
     assert [shop.count_events("customer", id_) for id_ in range(1, 5)] == [1, 1, 1, 0]
     assert count_changes(shop) == 1
+
+
+def test_rows_that_the_orm_cannot_load_postpone_none_between_them(shop: LocalShop, monkeypatch) -> None:
+    shop.deploy(replace(KINDS["customer"], model=Townsman))
+    for row in enumerate(["York", "York", "York", "Hull"] * 4):
+        shop.connection.execute("INSERT INTO shop_customer (id, town) VALUES (%s, %s)", row)
+    monkeypatch.setattr(drain, "time", Mock(**{"monotonic.side_effect": count(step=0.1)}))
+
+    Drain(shop.sync.source).run(0)
+
+    assert count_changes(shop) == 4
+
+
+def test_mapping_that_exceeds_the_statement_timeout_fails_like_any_other(shop: LocalShop) -> None:
+    def describe_slowly(customer: Customer) -> None:
+        object_session(customer).execute(text("SET LOCAL statement_timeout = '50ms'"))
+        object_session(customer).execute(text("SELECT pg_sleep(10)"))
+
+    shop.deploy(replace(KINDS["customer"], fields=describe_slowly))
+    shop.connection.execute("INSERT INTO shop_customer (id) VALUES (7)")
+
+    shop.drain()
+
+    assert (shop.count_events("customer", 7), count_changes(shop)) == (1, 0)
 
 
 def test_table_that_a_migration_has_locked_delays_only_its_readers(shop: LocalShop, monkeypatch) -> None:
