@@ -5,6 +5,7 @@ become an event.
 """
 
 import math
+import statistics
 import sys
 import time
 from collections.abc import Mapping
@@ -19,8 +20,9 @@ from benchmarks.sync_batches import Connection, LimitedApi, add_synced_products,
 from benchmarks.sync_batches_app import ROWS_PER_REQUEST
 
 ROWS: Final = 1_000_000
+_ORDER_WAIT_SECONDS: Final = 2
 TARGETS: Final[Mapping[str, Target]] = {
-    "longest_order_wait_seconds": AtMost(2),
+    "longest_order_wait_seconds": AtMost(_ORDER_WAIT_SECONDS),
     "memory_vs_a_tenth_of_the_rows": AtMost(1.2),
 }
 _ORDER_INTERVAL_SECONDS: Final = 2
@@ -58,6 +60,9 @@ def measure(testbed: Testbed, connection: Connection, api: LimitedApi, rows: int
     waits = [api.ordered_at.get(id_, math.inf) - at for id_, at in placed_at.items() if id_ > 1]
     return {
         "longest_order_wait_seconds": max(waits, default=math.nan),
+        "median_order_wait_seconds": statistics.median(waits or [math.nan]),
+        "orders": len(waits),
+        "late_orders": sum(each > _ORDER_WAIT_SECONDS for each in waits),
         "memory_vs_a_tenth_of_the_rows": peak_bytes / (early_peak_bytes or peak_bytes),
         "peak_mb": peak_bytes / 1e6,
         "update_seconds": committed_at - began,

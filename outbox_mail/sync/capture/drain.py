@@ -26,7 +26,7 @@ _log: Final = logging.getLogger("outbox_mail.sync")
 
 _MIN_PAGE_SIZE: Final = 25
 _MAX_PAGE_SIZE: Final = 500
-_BULK_PAGE_SECONDS: Final = 0.3
+_BULK_PAGE_SECONDS: Final = 0.15
 """The time that a page of the bulk lane should take. It delays ordinary changes, and the process's other threads."""
 _HALVING_SECONDS: Final = 0.25
 """The time without a success after which the rest of a failing group is postponed."""

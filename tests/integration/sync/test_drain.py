@@ -141,7 +141,7 @@ def test_changes_beyond_a_transactions_first_thousand_take_turns_with_a_new_orde
     assert dict(shop.connection.execute(sql).fetchall()) == {Priority.NORMAL: 1000, Priority.BULK: 2000}
 
 
-@pytest.mark.parametrize(("row_seconds", "sizes"), [(0.0001, [25, 50, 100, 200, 400, 500]), (0.005, [25, 50, 60, 60])])
+@pytest.mark.parametrize(("row_seconds", "sizes"), [(0.0001, [25, 50, 100, 200, 400, 500]), (0.0025, [25, 50, 60, 60])])
 def test_bulk_page_has_the_rows_that_fit_in_its_time(shop: LocalShop, monkeypatch, row_seconds, sizes) -> None:
     clock = Mock(**{"monotonic.return_value": 0.0})
 
