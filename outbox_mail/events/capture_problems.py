@@ -11,7 +11,7 @@ from outbox_mail.outbox.db.timeouts import INDEX_SCAN_SETTINGS, set_transaction_
 LATE_SECONDS: Final = 300
 """The age at which an ordinary change is late. Workers take about a second."""
 BULK_LATE_SECONDS: Final = 3600
-"""The age at which a change in the bulk lane is late. Workers take about ten minutes for a million."""
+"""The age at which a change in the bulk lane is late. A worker takes about 20 minutes for a million."""
 
 
 class CaptureCause(StrEnum):

@@ -35,7 +35,13 @@ _UNTRIED_DELAY_SECONDS: Final = 0.5
 _CONFLICT_DELAY_SECONDS: Final = 1
 _FAILURE_DELAY_SECONDS: Final = 10
 # The timeout is below deadlock_timeout, so the drain gives way before PostgreSQL would abort the application.
-_SETTINGS: Final = {"lock_timeout": "20ms", "enable_seqscan": "off", "jit": "off"}
+# A plan that the connection has cached for an empty table would scan it, whatever enable_seqscan says now.
+_SETTINGS: Final = {
+    "lock_timeout": "20ms",
+    "enable_seqscan": "off",
+    "plan_cache_mode": "force_custom_plan",
+    "jit": "off",
+}
 _HAS_SCHEMA_SQL: Final = "SELECT true FROM pg_namespace WHERE nspname = CAST(%(name)s AS name)"
 
 

@@ -421,3 +421,26 @@ def test_interrupted_catch_up_loses_no_undrained_deletion(shop: LocalShop, monke
 
     assert catch_up_with_changes(shop) == []
     assert shop.erp.tables["orders"] == {}
+
+
+def test_plan_from_when_there_were_no_events_does_not_slow_the_drain(shop: LocalShop) -> None:
+    scanned_sql = "SELECT seq_tup_read FROM pg_stat_user_tables WHERE relname = 'outbox_events'"
+
+    def count_scanned_events() -> int:
+        with shop.engine.begin() as connection:
+            connection.execute(text("SELECT pg_stat_force_next_flush()"))
+        return shop.connection.execute(scanned_sql).fetchone()[0]
+
+    shop.deploy()
+    shop.drain()
+    shop.connection.execute("VACUUM ANALYZE outbox_events")
+    for _ in range(15):  # The driver prepares a repeated statement, and PostgreSQL then settles on one plan.
+        with shop.sync.source.orm.begin() as handle:
+            Store(handle, "erp").check_access()
+    shop.connection.execute("INSERT INTO shop_product SELECT generate_series(1, 1100), 'Tea'")
+    before = count_scanned_events()
+
+    shop.drain()
+
+    assert count_scanned_events() == before
+    assert shop.count_events("product", 1100) == 1
