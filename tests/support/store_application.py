@@ -37,6 +37,7 @@ class WorkerDelivery:
         self._connection, self._client = connection, client
 
     def allow_drain(self) -> None:
+        # The pause only varies how far the workers are behind. Each comparison waits for them to finish.
         time.sleep(_TURN_SECONDS)
 
     allow_delivery = allow_drain

@@ -24,6 +24,7 @@ def play(database_url):
         sync = build_sync(erp.api, engine)
         create_tables(sync, engine)
         CaptureHistory(make_writer(engine), sync, LocalDelivery(erp, sync), seed).play()
+        assert {action for action, *_ in erp.writes} >= {"create", "update"}
 
     yield play
     engines.pop().dispose()

@@ -22,6 +22,7 @@ def play(seed):
         CaptureHistory(
             DjangoWriter(), sync, LocalDelivery(erp, sync), seed + (100 if accounts else 200), accounts
         ).play()
+    assert {action for action, *_ in erp.writes} >= {"create", "update"}
 
 
 class FirstSeed(TransactionTestCase):

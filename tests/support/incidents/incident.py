@@ -52,9 +52,9 @@ class Incident:
     """Why ``status``, ``doctor`` and the console cannot report what an alert is about."""
     has_database: bool = True
     minutes: int = 16
-    """How long Prometheus sees the incident's last scrape."""
+    """The time for which Prometheus sees the incident's last scrape."""
     window_minutes: int = 0
-    """How long a warning about a counter's increase may continue after the remedy."""
+    """The time for which a warning about a counter's increase may continue after the remedy."""
     stays_failed: int = 0
     """The number of messages that are still FAILED at the end."""
     release: Sequence[str] = ()
